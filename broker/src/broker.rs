@@ -165,8 +165,13 @@ impl Broker {
         let mut settings = settings;
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
-        // With both, the accounts become users.
         let raw = &settings.raw;
+        if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
+            tracing::warn!(
+                "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
+            );
+        }
+        // With both, the accounts become users.
         let acl = match raw.acl_enable && !raw.authentication_enabled {
             true => Some(Arc::new(PlainAcl::open(&settings.acl_folder())?)),
             false => None,

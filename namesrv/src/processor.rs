@@ -43,12 +43,21 @@ pub(crate) struct Processor {
     pub(crate) is_external: bool,
 }
 
-/// Requests that only brokers send. Whoever may send them can lead clients to another broker.
-const OF_BROKERS: [i32; 4] = [
-    request::REGISTER_BROKER,
-    request::UNREGISTER_BROKER,
-    request::BROKER_HEARTBEAT,
-    request::REGISTER_TOPIC_IN_NAMESRV,
+/// With `tls.server.authPeers`, all that is served without a certificate. None of these requests
+/// changes anything.
+const READ_ONLY: &[i32] = &[
+    request::GET_ROUTEINFO_BY_TOPIC,
+    request::GET_BROKER_CLUSTER_INFO,
+    request::GET_BROKER_MEMBER_GROUP,
+    request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+    request::GET_TOPICS_BY_CLUSTER,
+    request::GET_SYSTEM_TOPIC_LIST_FROM_NS,
+    request::GET_UNIT_TOPIC_LIST,
+    request::GET_HAS_UNIT_SUB_TOPIC_LIST,
+    request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST,
+    request::GET_KV_CONFIG,
+    request::GET_KVLIST_BY_NAMESPACE,
+    request::GET_NAMESRV_CONFIG,
 ];
 
 /// State of one connection: whether a broker has registered through it. Closing a connection of a client then needs no
@@ -98,16 +107,13 @@ impl Processor {
                 "this port only tells clients where topics are",
             ));
         }
-        let is_address = [request::PUT_KV_CONFIG, request::DELETE_KV_CONFIG]
-            .contains(&command.code)
-            && text(command, "namespace") == Some(EXTERNAL_ADDRESSES);
-        if (OF_BROKERS.contains(&command.code) || is_address)
+        if !READ_ONLY.contains(&command.code)
             && self.state.tls.checks_peers()
             && !connection.is_certified()
         {
             return Some(RemotingCommand::error(
                 response::NO_PERMISSION,
-                "a broker needs a certificate here: tls.server.authPeers=true",
+                "this request needs a client certificate, because the name server has tls.server.authPeers=true",
             ));
         }
         Some(match command.code {

@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -19,12 +19,13 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::listen;
 
-/// Limit of open connections. Probes and a metrics collector need only a few.
+/// Limit of open connections. Probes and a metrics collector need only a few. A new connection
+/// beyond the limit replaces an old one, so that a probe never waits.
 const MAX_CONNECTIONS: usize = 64;
 
 /// A client that has not sent its request within this time is disconnected.
@@ -148,6 +149,7 @@ async fn accept_loop(
     let listener = TcpListener::from_std(listener)?;
     let port = listener.local_addr()?.port();
     let mut connections = JoinSet::new();
+    let mut open: Vec<(IpAddr, AbortHandle)> = Vec::new();
     let collector = Arc::new(Semaphore::new(1));
     let asked = given_up.as_ref().map(|g| g.asked.clone());
     let asked = asked.unwrap_or_default();
@@ -157,13 +159,14 @@ async fn accept_loop(
             () = shutdown.cancelled() => return Ok(()),
             () = asked.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+            accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
+                    make_room(&mut open);
                     let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
                     // Only programs on this machine can need the port.
                     let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
                     let given_up = given_up.clone().filter(|_| local);
-                    connections.spawn(async move {
+                    let task = connections.spawn(async move {
                         let service = service_fn(move |request: Request<Incoming>| {
                             let release = given_up.clone().filter(|_| request.method().as_str() == listen::RELEASE);
                             let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
@@ -183,6 +186,9 @@ async fn accept_loop(
                             tracing::debug!(%error, "HTTP connection ended");
                         }
                     });
+                    open.push((peer.ip(), task));
+                    // Serve this connection before later ones can replace it.
+                    tokio::task::yield_now().await;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "accept failed");
@@ -203,6 +209,17 @@ async fn accept_loop(
         () = async { while connections.join_next().await.is_some() {} } => {}
     }
     Ok(())
+}
+
+/// At the limit, closes the oldest connection of the host that has the most.
+fn make_room(open: &mut Vec<(IpAddr, AbortHandle)>) {
+    open.retain(|(_, task)| !task.is_finished());
+    let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
+    if open.len() >= MAX_CONNECTIONS
+        && let Some(oldest) = (0..open.len()).rev().max_by_key(of_same_host)
+    {
+        open.remove(oldest).1.abort();
+    }
 }
 
 /// Collects the metrics on a thread that may block, when nobody else does. If the client gives up, the permit stays
@@ -281,6 +298,9 @@ mod tests {
     /// Status and body of an answer.
     fn get(address: SocketAddr, path: &str) -> (String, String) {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_mins(2)))
+            .unwrap();
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
@@ -317,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_are_answered_while_metrics_wait_for_the_disk() {
+    fn probes_are_answered_while_any_number_of_connections_wait_for_metrics() {
         let (asked, heard) = std::sync::mpsc::channel();
         let health = Arc::new(Hanging {
             asked,
@@ -326,10 +346,17 @@ mod tests {
         let server = serve("127.0.0.1:0".parse().unwrap(), health.clone()).unwrap();
         let address = server.address();
         let hangs = health.disk.lock();
+        let scrapers = [(); 2 * MAX_CONNECTIONS].map(|()| {
+            let mut stream = std::net::TcpStream::connect(address).unwrap();
+            stream
+                .write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")
+                .unwrap();
+            stream
+        });
         let metrics = std::thread::spawn(move || get(address, "/metrics"));
         heard.recv().unwrap();
         assert_eq!(get(address, "/livez").0, "200");
-        drop(hangs);
+        drop((scrapers, hangs));
         assert_eq!(metrics.join().unwrap().0, "200");
     }
 

@@ -210,6 +210,19 @@ impl Tls {
         self.peers.is_some()
     }
 
+    /// Whether this server verifies other servers, on incoming and on outgoing connections.
+    pub fn is_mutual(&self) -> bool {
+        let Settings {
+            server,
+            client,
+            client_auth,
+            ..
+        } = &self.settings;
+        let verifies_all =
+            self.enforces() && server.verifies && *client_auth == ClientAuth::Require;
+        (self.checks_peers() || verifies_all) && self.connects() && client.verifies
+    }
+
     /// When the first of the certificates from files expires, in seconds since 1970.
     pub fn expires(&self) -> Option<i64> {
         let server = self.server.as_ref().and_then(|s| s.read().expires);

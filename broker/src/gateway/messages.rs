@@ -62,7 +62,6 @@ const RESERVED: &[&str] = &[
     property::CONSUME_START_TIME,
     property::TRAN_PREPARED_QUEUE_OFFSET,
     property::TRANSACTION_CHECK_TIMES,
-    property::CHECK_IMMUNITY_TIME_IN_SECONDS,
     property::TRANSACTION_ID,
     property::INSTANCE_ID,
     property::CORRELATION_ID,
@@ -88,7 +87,6 @@ const RESERVED: &[&str] = &[
     "ARRIVE_TIME",
     "DUP_INFO",
     "EXTEND_UNIQ_INFO",
-    "INNER_MULTI_DISPATCH",
     "INNER_MULTI_QUEUE_OFFSET",
     "POP_CK_OFFSET",
     "1ST_POP_TIME",
@@ -705,6 +703,18 @@ mod tests {
         assert_eq!(TransactionId::parse(&text), Some(id));
         for wrong in ["", "1", "1-2", "x-2-3"] {
             assert_eq!(TransactionId::parse(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn producers_may_name_light_queues_and_the_time_of_the_first_check() {
+        for name in ["INNER_MULTI_DISPATCH", "CHECK_IMMUNITY_TIME_IN_SECONDS"] {
+            let mut message = message(SystemProperties::default());
+            message
+                .user_properties
+                .insert(name.to_owned(), "1".to_owned());
+            let sent = outgoing("T", message, 100).unwrap();
+            assert!(find_property(sent.properties.as_bytes(), name).is_some());
         }
     }
 }

@@ -23,9 +23,8 @@ use super::worker::Worker;
 use crate::State;
 use crate::leases::Source;
 use crate::leases::queue::MAX_BATCH;
+use crate::topic::REVIVE_TOPIC_PREFIX;
 
-/// The topic of the checkpoints; the name of the cluster follows (upstream `PopAckConstants`).
-const TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
 /// This group's offset is the last record that is done, not the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
 /// Acknowledgements come into the topic at most this long after the end of their batch's time, in ms. Timers have a
@@ -162,7 +161,7 @@ impl Open {
 /// Copies messages back whose time is over. Does nothing if Apache's broker never had this store.
 pub(super) fn finish(broker: &Arc<State>, worker: &Worker) {
     let cluster = &broker.node.settings.raw.broker_cluster_name;
-    let name = format!("{TOPIC_PREFIX}{cluster}");
+    let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
         return;
     };

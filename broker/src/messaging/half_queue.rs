@@ -38,8 +38,10 @@ impl Putter<'_> {
         decision: Decision,
     ) -> Result<Ended, Refused> {
         let table = &self.broker.half_messages;
-        let undo = match table.finish(half.offset) {
+        let end = self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
+        let undo = match table.finish(half.offset, end) {
             Finish::Now(undo) => undo,
+            Finish::NoSuchMessage => return Err(Refused::system_error("no such half message")),
             // The first decision may not be on disk yet, so this answer also waits for the log.
             Finish::Already => return Ok(self.ended(false, self.broker.store.appended())),
             Finish::NotKnown => {
@@ -180,13 +182,15 @@ pub(crate) fn resume(broker: &State, record: RecordView<'_>) -> Result<Appended,
     if !is_in_half_queue {
         half.offset.own = half.offset.origin;
     }
+    let end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     // Finish the old half message first. Otherwise the producer could commit both it and the new copy.
     let undo = match is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
             .is_some()
     {
-        true => match broker.half_messages.finish(half.offset) {
+        true => match broker.half_messages.finish(half.offset, end) {
+            Finish::NoSuchMessage => return Err(refuse("it is no half message")),
             Finish::Now(undo) => Some(undo),
             Finish::Already => return Err(refuse("its transaction has ended")),
             Finish::NotKnown => {

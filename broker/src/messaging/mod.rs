@@ -8,7 +8,7 @@ pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;
 pub(crate) mod pop;
-mod properties;
+pub(crate) mod properties;
 pub(crate) mod pull;
 pub(crate) mod put;
 pub(crate) mod retries;

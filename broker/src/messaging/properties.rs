@@ -4,8 +4,13 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 
 use remoting::protocol::message::{
-    NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, java_string_hash, next_separator, remove_property,
+    NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, find_property, java_string_hash, next_separator,
+    property, remove_property,
 };
+use remoting::protocol::response_code;
+use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
+
+use crate::refused::Refused;
 
 /// What the broker looks at among a message's properties; texts as places within them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,8 +80,9 @@ pub(super) fn look(bytes: &[u8]) -> Seen {
                 }
                 b"TRAN_MSG" => seen.transaction = value.eq_ignore_ascii_case(b"true"),
                 b"TIMER_DELIVER_MS" | b"TIMER_DELAY_SEC" | b"TIMER_DELAY_MS" => seen.timer = true,
-                b"MSG_REGION" | b"TRACE_ON" | b"CLUSTER" | b"POP_CK" => seen.owned_by_broker = true,
-                _ => {}
+                name => {
+                    seen.owned_by_broker |= OWNED_BY_BROKER.iter().any(|own| own.as_bytes() == name)
+                }
             }
         }
         at = end + 1;
@@ -85,7 +91,42 @@ pub(super) fn look(bytes: &[u8]) -> Seen {
 }
 
 /// Properties that only the broker may set, or that must not be stored.
-pub(super) const OWNED_BY_BROKER: &[&str] = &["MSG_REGION", "TRACE_ON", "CLUSTER", "POP_CK"];
+///
+/// `TIMER_OUT_MS` is not among them. Stock consumers send it back with a retry, where it only says
+/// that this message has waited already.
+const OWNED_BY_BROKER: [&str; 14] = [
+    property::MSG_REGION,
+    property::TRACE_ON,
+    property::CLUSTER,
+    property::POP_CK,
+    property::REAL_TOPIC,
+    property::REAL_QID,
+    property::TRAN_PREPARED_QUEUE_OFFSET,
+    property::TRANSACTION_CHECK_TIMES,
+    property::INNER_NUM,
+    property::INNER_BASE,
+    "INNER_MULTI_QUEUE_OFFSET",
+    TIMER_DEL_UNIQKEY,
+    TIMER_ROLL_TIMES,
+    TIMER_ROLLED_FROM,
+];
+
+/// Removes the broker's bookkeeping from a client's message. Having it is no error, because clients
+/// send consumed messages again with all their properties.
+///
+/// # Errors
+///
+/// The message is a recall marker, which would otherwise be delivered as an ordinary message.
+pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Refused> {
+    if find_property(properties, TIMER_DEL_UNIQKEY).is_some() {
+        return Err(Refused::new(
+            response_code::MESSAGE_ILLEGAL,
+            format!("the property {TIMER_DEL_UNIQKEY} is reserved: use recallMessage"),
+        ));
+    }
+    remove_properties(properties, &OWNED_BY_BROKER);
+    Ok(())
+}
 
 pub(super) fn remove_properties(properties: &mut Vec<u8>, names: &[&str]) {
     for name in names {

@@ -17,7 +17,7 @@ use store::{Appended, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
-    Memory, OWNED_BY_BROKER, Seen, close_properties, look, remove_properties, tags_code,
+    Memory, Seen, close_properties, look, remove_properties, strip_broker_properties, tags_code,
 };
 use super::timers::{
     KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, TimerRules, out_ms, set_target,
@@ -231,7 +231,7 @@ impl<'a> Putter<'a> {
         // Changes that few messages need. Properties are removed before others are added.
         if seen.owned_by_broker || seen.timer || dead || delay_level > 0 || half {
             if seen.owned_by_broker {
-                remove_properties(properties, OWNED_BY_BROKER);
+                strip_broker_properties(properties)?;
             }
             if seen.timer && delay_level > 0 {
                 remove_properties(properties, TIMER_PROPERTIES);
@@ -412,7 +412,7 @@ impl<'a> Putter<'a> {
             }
             if seen.owned_by_broker || seen.unique_key.is_empty() {
                 let mut own = inner.properties.to_vec();
-                remove_properties(&mut own, OWNED_BY_BROKER);
+                strip_broker_properties(&mut own)?;
                 if seen.unique_key.is_empty() {
                     push_property(
                         &mut own,

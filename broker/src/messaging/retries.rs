@@ -18,7 +18,7 @@ use super::inner::{append_inner, copy_of, own_topic};
 use super::leases::record_at;
 use crate::State;
 use crate::leases::{Consumption, QueueId, Source};
-use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, Topic};
+use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, Topic};
 
 /// A group that has not asked for messages of a topic with pops for this long does not pop them.
 const POPS_EVERY: Duration = Duration::from_secs(60);
@@ -47,10 +47,14 @@ pub(crate) fn properties_on_the_way_back(record: &RecordView<'_>, delay: i32) ->
     properties
 }
 
-/// The properties of a record with its original topic.
+/// The properties of a record with its original topic. Only a retry or a dead letter may name
+/// another topic than its own.
 pub(super) fn with_original_topic(record: &RecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
-    if find_property(&properties, property::RETRY_TOPIC).is_none() {
+    let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
+        .iter()
+        .any(|prefix| record.topic.starts_with(prefix.as_bytes()));
+    if !was_returned || find_property(&properties, property::RETRY_TOPIC).is_none() {
         set_property(&mut properties, property::RETRY_TOPIC, topic);
     }
     properties

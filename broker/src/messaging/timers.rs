@@ -113,7 +113,7 @@ impl RecallHandle {
         );
         let text = String::from_utf8(engine.decode(handle).ok()?).ok()?;
         let mut parts = text.split(' ');
-        if parts.next() != Some("v1") {
+        if parts.next() != Some("v1") || text.contains(char::is_control) {
             return None;
         }
         let mut part = || parts.next().map(str::to_owned);
@@ -221,6 +221,7 @@ mod tests {
             "djIgVCBiIDEgaw==",
             "%%%",
             "djEgVCBiIDEg",
+            &URL_SAFE.encode("v1 T b 1 line\nbreak"),
         ] {
             assert_eq!(RecallHandle::decode(wrong), None, "{wrong}");
         }

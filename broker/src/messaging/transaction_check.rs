@@ -148,7 +148,7 @@ impl TransactionCheck {
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let op_end = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
-        let mut reading = Reading::new(begin);
+        let mut reading = Reading::new(begin, half_end);
         let mut next = (begin.op - OPS_READ_AGAIN).max(store.min_offset(TRANS_OP_HALF_TOPIC, 0));
         while next < op_end && !self.is_stopped() {
             let units = store.query_consume_queue(TRANS_OP_HALF_TOPIC, 0, next, UNITS);
@@ -164,7 +164,7 @@ impl TransactionCheck {
                 let Ok(op) = RecordView::parse(&bytes) else {
                     continue;
                 };
-                for (offset, fate) in op_fates(&op).filter(|(offset, _)| *offset < half_end) {
+                for (offset, fate) in op_fates(&op) {
                     reading.op(offset, fate);
                 }
             }
@@ -223,10 +223,13 @@ impl TransactionCheck {
                 }
                 immune.remove(&offset);
                 let Some(bytes) = self.half_message_at(offset) else {
-                    self.state.half_messages.leave(HalfOffset {
-                        own: offset,
-                        origin: offset,
-                    });
+                    self.state.half_messages.leave(
+                        HalfOffset {
+                            own: offset,
+                            origin: offset,
+                        },
+                        end,
+                    );
                     tracing::warn!(offset, "an open half message is gone from the log");
                     continue;
                 };
@@ -286,11 +289,12 @@ impl TransactionCheck {
     /// Appends the copies, waits until they are in their queues, and asks the producers.
     fn carry_out(&self, batch: &Batch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
+        let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let moves: Vec<(HalfMessage<'_>, Move)> = batch
             .moves
             .iter()
             .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
-            .filter(|(half, _)| table.leave(half.offset))
+            .filter(|(half, _)| table.leave(half.offset, end))
             .collect();
         self.carry_out_moves(&moves)
     }

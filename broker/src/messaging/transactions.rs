@@ -67,7 +67,10 @@ impl<'a> HalfMessage<'a> {
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let record = RecordView::parse(bytes).ok()?;
         (record.topic == TRANS_HALF_TOPIC.as_bytes()).then_some(())?;
-        Self::of(record)
+        let mut half = Self::of(record)?;
+        // A copy comes after its original.
+        half.offset.origin = half.offset.origin.min(half.offset.own);
+        Some(half)
     }
 
     /// Like [`Self::parse`], but the record may be in another topic.

@@ -110,6 +110,8 @@ pub(super) struct Needs {
     everybody: bool,
     /// The permissions are needed only by users of 5.3.
     only_users: bool,
+    /// Brokers send it to each other all the time, so only refusals are in the audit log.
+    between_brokers: bool,
 }
 
 impl Needs {
@@ -123,6 +125,14 @@ impl Needs {
         administers: false,
         everybody: false,
         only_users: false,
+        between_brokers: false,
+    };
+
+    /// One of our own requests between brokers: it needs a super user, or `admin: true`.
+    pub(super) const BROKER: Self = Self {
+        administers: true,
+        between_brokers: true,
+        ..Self::SUPER_USER
     };
 
     /// Everybody with an account may send it.
@@ -200,7 +210,7 @@ impl Needs {
         let messages = Actions::PUB.or(Actions::SUB);
         let changes = Actions::CREATE.or(Actions::UPDATE).or(Actions::DELETE);
         let all = self.topic.or(self.group).or(self.cluster);
-        self.administers || !all.meets(messages) && all.meets(changes)
+        self.administers && !self.between_brokers || !all.meets(messages) && all.meets(changes)
     }
 
     /// What this request needs. `is_group` tells whether a consumer group exists.

@@ -78,7 +78,11 @@ fn recall(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
             "recall handle is invalid",
         ));
     };
-    if handle.topic != topic {
+    let group = request.text_or_blank("producerGroup");
+    if group.contains(char::is_control) {
+        return illegal("producer group invalid");
+    }
+    if handle.topic != topic || !known.may_be_sent_to {
         return illegal("topic not match");
     }
     if handle.broker_name != broker.node.name() {
@@ -97,7 +101,7 @@ fn recall(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
         (TIMER_DEL_UNIQKEY, &format!("{topic}+{}", handle.unique_key)),
         ("UNIQ_KEY", &handle.unique_key),
         ("TIMER_DELIVER_MS", &handle.deliver_ms.to_string()),
-        ("PGROUP", request.text_or_blank("producerGroup")),
+        ("PGROUP", group),
     ] {
         if !value.is_empty() {
             push_property(&mut properties, name, value.as_bytes());

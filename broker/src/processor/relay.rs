@@ -2,8 +2,8 @@
 //! CONSUME_MESSAGE_DIRECTLY (309). INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) asks each member of a group with request
 //! 221.
 //!
-//! Ext fields and body are forwarded unchanged. The consumer's answer is returned with the opaque of the original
-//! request.
+//! A relayed request is built from the fields that the consumer needs; nothing else of the caller's
+//! request reaches it. The consumer's response is returned with the opaque of the original request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,39 +29,53 @@ pub(crate) async fn get_consumer_running_info(
     broker: Arc<State>,
     request: RemotingCommand,
 ) -> Answer {
-    call_consumer(&broker, request_code::GET_CONSUMER_RUNNING_INFO, &request).await
+    let relayed = with_fields(&request, &["consumerGroup", "clientId", "jstackEnable"]);
+    call_consumer(&broker, relayed).await
 }
 
-/// CONSUME_MESSAGE_DIRECTLY (309): the request names a message by its id, and the broker adds the message itself.
+/// CONSUME_MESSAGE_DIRECTLY (309): the request names a message by its id, and the broker adds the
+/// message itself.
 pub(crate) async fn consume_message_directly(
     broker: Arc<State>,
-    mut request: RemotingCommand,
+    request: RemotingCommand,
 ) -> Answer {
-    request
-        .ext_fields
-        .insert("brokerName".to_owned(), broker.node.name().to_owned());
-    if let Some(id) = request.ext("msgId") {
-        let Some(offset) = MessageId::parse(id).and_then(|id| u64::try_from(id.offset).ok()) else {
-            return Err(Refused::system_error(format!(
-                "the message id {id} cannot be read"
-            )));
-        };
-        let store = Arc::clone(&broker.store);
-        let record = tokio::task::spawn_blocking(move || store.record_at(offset))
-            .await
-            .ok()
-            .flatten();
-        let Some(record) = record else {
-            return Err(Refused::system_error(format!(
-                "can not find message by the offset, {offset}"
-            )));
-        };
-        request.body = record;
-    }
-    call_consumer(&broker, request_code::CONSUME_MESSAGE_DIRECTLY, &request).await
+    const FIELDS: &[&str] = &[
+        "consumerGroup",
+        "clientId",
+        "msgId",
+        "topic",
+        "topicSysFlag",
+        "groupSysFlag",
+    ];
+    let id = request.text("msgId")?;
+    let offset = MessageId::parse(id)
+        .and_then(|id| u64::try_from(id.offset).ok())
+        .ok_or_else(|| Refused::system_error(format!("the message id {id} cannot be read")))?;
+    let store = Arc::clone(&broker.store);
+    let Ok(Some(record)) = tokio::task::spawn_blocking(move || store.record_at(offset)).await
+    else {
+        return Err(Refused::system_error(format!(
+            "can not find message by the offset, {offset}"
+        )));
+    };
+    let relayed = with_fields(&request, FIELDS)
+        .with_ext("brokerName", broker.node.name())
+        .with_body(record);
+    call_consumer(&broker, relayed).await
 }
 
-async fn call_consumer(broker: &State, code: i32, request: &RemotingCommand) -> Answer {
+/// A new request with the same code, only these of the fields, and no body.
+fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
+    RemotingCommand {
+        ext_fields: names
+            .iter()
+            .filter_map(|name| Some(((*name).to_owned(), request.ext(name)?.to_owned())))
+            .collect(),
+        ..RemotingCommand::request(request.code)
+    }
+}
+
+async fn call_consumer(broker: &State, request: RemotingCommand) -> Answer {
     let (group, client_id) = (
         request.text("consumerGroup")?,
         request.text_or_blank("clientId"),
@@ -85,12 +99,7 @@ async fn call_consumer(broker: &State, code: i32, request: &RemotingCommand) -> 
             member.version
         )));
     }
-    let relayed = RemotingCommand {
-        ext_fields: request.ext_fields.clone(),
-        body: request.body.clone(),
-        ..RemotingCommand::request(code)
-    };
-    match connection.invoke(relayed, RELAY_TIMEOUT).await {
+    match connection.invoke(request.clone(), RELAY_TIMEOUT).await {
         Ok(answer) => Ok(answer),
         Err(InvokeError::Timeout(..)) => Err(Refused::new(
             response_code::CONSUME_MSG_TIMEOUT,

@@ -18,6 +18,7 @@ use remoting::{Admin, Connection};
 use super::answer::{Answer, Refused};
 use crate::State;
 use crate::messaging::inner::{InnerMessage, put_message};
+use crate::messaging::properties::strip_broker_properties;
 use crate::topic::{Topic, perm};
 
 /// Upstream's patience with the producer.
@@ -56,7 +57,7 @@ pub(crate) async fn send_reply_message(
     let Some(topic) = broker.metadata.topics.get(&header.topic) else {
         return Err(Refused::topic_absent(&header.topic));
     };
-    if !perm::is_writable(topic.config.perm) {
+    if !topic.may_be_sent_to || !perm::is_writable(topic.config.perm) {
         return Err(Refused::new(
             response_code::NO_PERMISSION,
             format!("the topic[{}] sending message is forbidden", header.topic),
@@ -227,6 +228,10 @@ fn store(
     header: &SendMessageRequestHeader,
     request: &RemotingCommand,
 ) -> Option<(MessageId, i64)> {
+    // A reply is a producer's message, so it must not use the disk's reserve.
+    broker.store.writable().ok()?;
+    let mut properties = header.properties.clone().unwrap_or_default().into_bytes();
+    strip_broker_properties(&mut properties).ok()?;
     let message = InnerMessage {
         topic,
         queue_id: header
@@ -240,7 +245,7 @@ fn store(
         reconsume_times: header.reconsume_times.unwrap_or(0),
         prepared_transaction_offset: 0,
         body: &request.body,
-        properties: header.properties.as_deref().unwrap_or_default(),
+        properties: &String::from_utf8_lossy(&properties),
         delay_level: 0,
     };
     match put_message(broker, &message) {

@@ -380,13 +380,16 @@ const ROUTES: &[Route] = &[
     .needs(Needs::cluster(A::UPDATE)),
     Route::inline(peer::HA_PEER_INFO, |broker, request| {
         Ok(peer::get_peer_info(broker, request))
-    }),
+    })
+    .needs(Needs::BROKER),
     Route::inline(peer::HA_FOLLOW, |broker, request| {
         Ok(peer::follow(broker, request))
-    }),
+    })
+    .needs(Needs::BROKER),
     Route::blocking(peer::HA_CHECKSUMS, |broker, request| {
         Ok(peer::get_checksums(broker, request))
-    }),
+    })
+    .needs(Needs::BROKER),
     Route::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
         Ok(peer::exchange_ha_info(broker, request))
     })
@@ -480,7 +483,7 @@ const ROUTES: &[Route] = &[
         .needs(Needs::cluster(A::GET).administered()),
     Route::blocking(code::AUTH_LIST_ACL, users::list_acls)
         .needs(Needs::cluster(A::GET).administered()),
-    Route::blocking(slave::ALL_USERS, users::all_for_slaves),
+    Route::blocking(slave::ALL_USERS, users::all_for_slaves).needs(Needs::BROKER),
     Route::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
@@ -613,6 +616,10 @@ mod tests {
         (code::AUTH_DELETE_ACL, "A"),
         (code::AUTH_GET_ACL, "A"),
         (code::AUTH_LIST_ACL, "A"),
+        (peer::HA_PEER_INFO, "A"),
+        (peer::HA_FOLLOW, "A"),
+        (peer::HA_CHECKSUMS, "A"),
+        (slave::ALL_USERS, "A"),
     ];
 
     /// A request with this code that names a topic and a group.

@@ -35,14 +35,17 @@ pub enum Fate {
 struct Fates {
     /// Offset of the first state, a multiple of [`FATES_A_WORD`].
     first: i64,
+    /// The highest end of the half queue that is known. The table never grows beyond it.
+    end: i64,
     words: VecDeque<u64>,
 }
 
 impl Fates {
-    fn from(offset: i64) -> Self {
+    fn new(offset: i64, end: i64) -> Self {
         let offset = offset.max(0);
         Self {
             first: offset - offset % FATES_A_WORD,
+            end,
             words: VecDeque::new(),
         }
     }
@@ -64,9 +67,9 @@ impl Fates {
         }
     }
 
-    /// Sets a state. `offset` must belong to an existing message, because the table grows up to it.
+    /// Sets the state of an existing message. Other offsets are ignored.
     fn set(&mut self, offset: i64, fate: Fate) {
-        let Some((word, shift)) = self.place(offset) else {
+        let Some((word, shift)) = self.place(offset).filter(|_| offset < self.end) else {
             return;
         };
         if word >= self.words.len() {
@@ -111,10 +114,11 @@ pub struct Reading {
 
 impl Reading {
     /// `begin` contains the committed offsets. All half messages below them are finished or given up.
-    pub fn new(begin: Progress) -> Self {
+    /// `end` is the end of the half queue.
+    pub fn new(begin: Progress, end: i64) -> Self {
         Self {
             begin,
-            fates: Fates::from(begin.half - REMEMBERED),
+            fates: Fates::new(begin.half - REMEMBERED, end),
         }
     }
 
@@ -149,6 +153,8 @@ pub struct HalfOffset {
 pub enum Finish {
     /// The table is still being read.
     NotKnown,
+    /// The half queue has no such message.
+    NoSuchMessage,
     /// The transaction was committed or rolled back before.
     Already,
     /// The transaction is finished by this call, which [`HalfMessages::take_back`] can undo.
@@ -300,12 +306,16 @@ impl HalfMessages {
     }
 
     /// Finishes a transaction, because its producer has committed it or rolled it back. If several threads do this at
-    /// the same time, only one gets [`Finish::Now`].
-    pub fn finish(&self, half: HalfOffset) -> Finish {
+    /// the same time, only one gets [`Finish::Now`]. `end` is the end of the half queue.
+    pub fn finish(&self, half: HalfOffset, end: i64) -> Finish {
         let mut table = self.table.lock();
         if !table.known {
             return Finish::NotKnown;
         }
+        if half.own.max(half.origin) >= end {
+            return Finish::NoSuchMessage;
+        }
+        table.fates.end = table.fates.end.max(end);
         let undo = Undo {
             half,
             own: table.fates.get(half.own),
@@ -336,8 +346,10 @@ impl HalfMessages {
     }
 
     /// Marks an open half message as moved. Returns false if it is not open any more.
-    pub fn leave(&self, half: HalfOffset) -> bool {
+    /// `end` is the end of the half queue.
+    pub fn leave(&self, half: HalfOffset, end: i64) -> bool {
         let mut table = self.table.lock();
+        table.fates.end = table.fates.end.max(end);
         let is_open = table.known && table.fates.get(half.own) == Fate::Open;
         if is_open && table.fates.get(half.origin) == Fate::Finished {
             table.fates.set(half.own, Fate::Finished);
@@ -428,6 +440,8 @@ impl HalfMessages {
 mod tests {
     use super::*;
 
+    const END: i64 = 2 * REMEMBERED;
+
     fn half(own: i64) -> HalfOffset {
         HalfOffset { own, origin: own }
     }
@@ -439,7 +453,7 @@ mod tests {
     fn known(half: i64) -> HalfMessages {
         let table = HalfMessages::default();
         let era = table.forget();
-        assert!(table.replace(Reading::new(Progress { half, op: 0 }), era));
+        assert!(table.replace(Reading::new(Progress { half, op: 0 }, END), era));
         table
     }
 
@@ -452,7 +466,7 @@ mod tests {
 
     #[test]
     fn fates_are_found_again_across_words() {
-        let mut fates = Fates::from(70);
+        let mut fates = Fates::new(70, 264);
         let all = [Fate::Finished, Fate::Open, Fate::Moved, Fate::Moved];
         for (offset, fate) in (64..264).zip(all.into_iter().cycle()) {
             fates.set(offset, fate);
@@ -472,12 +486,12 @@ mod tests {
     #[test]
     fn a_second_commit_is_recognised_and_a_failed_one_is_taken_back() {
         let table = known(0);
-        let undo = now(table.finish(half(0)));
-        assert_eq!(table.finish(half(0)), Finish::Already);
+        let undo = now(table.finish(half(0), END));
+        assert_eq!(table.finish(half(0), END), Finish::Already);
         assert_eq!(table.open(0, 2, 9), [1]);
         table.take_back(undo);
         assert_eq!(table.open(0, 2, 9), [0, 1]);
-        now(table.finish(half(0)));
+        now(table.finish(half(0), END));
         assert_eq!((table.count(2), table.count(1)), (1, 0));
     }
 
@@ -487,61 +501,61 @@ mod tests {
         // The master died with 10 as its committed offset. The slave has sent everything below 13.
         table.note_elsewhere(10..13);
         let era = table.forget();
-        let mut reading = Reading::new(Progress { half: 13, op: 0 });
+        let mut reading = Reading::new(Progress { half: 13, op: 0 }, END);
         reading.op(11, Fate::Moved);
         reading.sent_elsewhere(table.elsewhere());
         assert!(table.replace(reading, era));
-        assert_eq!(table.finish(half(10)), Finish::Already);
-        now(table.finish(half(11)));
-        assert_eq!(table.finish(half(12)), Finish::Already);
+        assert_eq!(table.finish(half(10), END), Finish::Already);
+        now(table.finish(half(11), END));
+        assert_eq!(table.finish(half(12), END), Finish::Already);
         assert_eq!(table.open(0, 15, 9), [13, 14]);
     }
 
     #[test]
     fn an_answer_for_an_earlier_copy_finishes_the_transaction() {
         let table = known(0);
-        assert!(table.leave(half(0)));
-        assert!(table.leave(copy(1, 0)));
+        assert!(table.leave(half(0), END));
+        assert!(table.leave(copy(1, 0), END));
         assert_eq!(table.open(0, 3, 9), [2]);
-        now(table.finish(half(0)));
+        now(table.finish(half(0), END));
         assert!(table.is_finished(copy(2, 0)));
-        assert_eq!(table.finish(copy(2, 0)), Finish::Already);
-        assert_eq!(table.finish(copy(1, 0)), Finish::Already);
+        assert_eq!(table.finish(copy(2, 0), END), Finish::Already);
+        assert_eq!(table.finish(copy(1, 0), END), Finish::Already);
         // The copy must not be checked again.
-        assert!(!table.leave(copy(2, 0)));
+        assert!(!table.leave(copy(2, 0), END));
         assert_eq!(table.count(3), 0);
     }
 
     #[test]
     fn what_was_moved_may_still_be_committed_once() {
         let table = known(0);
-        assert!(table.leave(half(0)));
+        assert!(table.leave(half(0), END));
         assert!(table.open(0, 1, 9).is_empty());
-        now(table.finish(half(0)));
-        assert_eq!(table.finish(half(0)), Finish::Already);
+        now(table.finish(half(0), END));
+        assert_eq!(table.finish(half(0), END), Finish::Already);
     }
 
     #[test]
     fn a_copy_that_fails_leaves_the_half_message_open_unless_it_was_decided() {
         let table = known(0);
         for offset in [0, 1] {
-            assert!(table.leave(half(offset)));
+            assert!(table.leave(half(offset), END));
         }
-        now(table.finish(half(1)));
+        now(table.finish(half(1), END));
         for offset in [0, 1] {
             table.reopen(half(offset));
         }
         assert_eq!(table.open(0, 2, 9), [0]);
-        assert_eq!(table.finish(half(1)), Finish::Already);
+        assert_eq!(table.finish(half(1), END), Finish::Already);
     }
 
     #[test]
     fn the_table_is_what_the_op_messages_say() {
         let table = HalfMessages::default();
-        assert_eq!(table.finish(half(3)), Finish::NotKnown);
+        assert_eq!(table.finish(half(3), END), Finish::NotKnown);
         let late = table.forget();
         let era = table.forget();
-        let mut reading = Reading::new(Progress { half: 2, op: 1 });
+        let mut reading = Reading::new(Progress { half: 2, op: 1 }, END);
         for (offset, fate) in [
             (1, Fate::Finished),
             (2, Fate::Moved),
@@ -550,13 +564,13 @@ mod tests {
         ] {
             reading.op(offset, fate);
         }
-        assert!(!table.replace(Reading::new(Progress::default()), late));
+        assert!(!table.replace(Reading::new(Progress::default(), END), late));
         assert!(table.replace(reading, era));
         assert!(table.is_known());
         assert_eq!(table.open(0, 6, 9), [3, 5]);
-        assert_eq!(table.finish(half(1)), Finish::Already);
+        assert_eq!(table.finish(half(1), END), Finish::Already);
         // This message is below the committed offset, and no op message that was read refers to it.
-        now(table.finish(half(0)));
+        now(table.finish(half(0), END));
     }
 
     #[test]
@@ -564,7 +578,7 @@ mod tests {
         let table = known(0);
         let ends = |op, half, log| Ends { op, half, log };
         assert_eq!(table.advance(ends(0, 2, 100), 100), None);
-        now(table.finish(half(0)));
+        now(table.finish(half(0), END));
         // At the last call, no message was finished yet.
         assert_eq!(table.advance(ends(1, 2, 200), 100), None);
         assert_eq!(table.advance(ends(1, 2, 300), 150), None);
@@ -574,7 +588,7 @@ mod tests {
             Some(Progress { half: 1, op: 0 }),
             "the op queue may name the second one, which is open"
         );
-        now(table.finish(half(1)));
+        now(table.finish(half(1), END));
         for _ in 0..2 {
             assert_eq!(table.advance(ends(2, 2, 400), 400), None);
         }
@@ -589,10 +603,21 @@ mod tests {
         let table = known(0);
         let end = REMEMBERED + 1_000;
         for offset in (0..end).rev() {
-            now(table.finish(half(offset)));
+            now(table.finish(half(offset), END));
         }
         assert_eq!(table.count(end), 0);
         let words = table.table.lock().fates.words.len();
         assert!(words as i64 <= REMEMBERED / FATES_A_WORD + 1, "{words}");
+    }
+
+    #[test]
+    fn the_table_never_grows_beyond_the_half_queue() {
+        let mut fates = Fates::new(0, 64);
+        fates.set(63, Fate::Finished);
+        fates.set(64, Fate::Finished);
+        assert_eq!((fates.words.len(), fates.get(64)), (2, Fate::Open));
+        for missing in [half(5), copy(4, 5)] {
+            assert_eq!(known(0).finish(missing, 5), Finish::NoSuchMessage);
+        }
     }
 }

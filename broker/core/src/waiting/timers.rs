@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use remoting::protocol::body::DataVersion;
 use remoting::protocol::message::{
-    RecordView, java_string_hash, property, remove_property, set_property,
+    RecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
 use store::{
     Arrival, Clock, LastStop, Store, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES,
@@ -766,8 +766,7 @@ impl TimerMessageService {
     ) -> Result<Slot, Failure> {
         let has = |kind| units.iter().any(|unit| unit.kind == kind);
         let (has_deleted, has_rolled) = (has(TimerKind::Delete), has(TimerKind::Rolled));
-        let mut deleted = HashSet::new();
-        let mut rolled: HashMap<Vec<u8>, i64> = HashMap::new();
+        let mut cancellations = Cancellations::default();
         if has_deleted || has_rolled {
             let wanted = |unit: &&TimerUnit| has_rolled || unit.kind == TimerKind::Delete;
             let places: Vec<_> = units.iter().filter(wanted).map(place).collect();
@@ -776,14 +775,8 @@ impl TimerMessageService {
                 bytes.clear();
                 let records = self.store.read_records(places, &mut bytes);
                 for record in records.into_iter().flatten() {
-                    let Ok(record) = RecordView::parse(&bytes[record]) else {
-                        continue;
-                    };
-                    if let Some(key) = record.property(TIMER_DEL_UNIQKEY) {
-                        deleted.insert(key.to_vec());
-                    } else if let Some(key) = record.property(property::UNIQ_KEY) {
-                        let times = rolled.entry(key.to_vec()).or_default();
-                        *times = (*times).max(roll_times(&record));
+                    if let Ok(record) = RecordView::parse(&bytes[record]) {
+                        cancellations.add(record.properties);
                     }
                 }
             }
@@ -795,8 +788,7 @@ impl TimerMessageService {
             due_ms,
             units: units.into_iter().filter(is_open).collect(),
             at: 0,
-            deleted,
-            rolled: if has_rolled { rolled } else { HashMap::new() },
+            cancellations,
         })
     }
 
@@ -819,7 +811,9 @@ impl TimerMessageService {
                     && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
             };
             match record.filter(is_due) {
-                Some(record) if !slot.is_void(&record) => due.extend(restore(record, now)),
+                Some(record) if !slot.cancellations.covers(record.properties) => {
+                    due.extend(restore(record, now))
+                }
                 Some(_) => {}
                 None => gone += 1,
             }
@@ -863,7 +857,10 @@ impl TimerMessageService {
             let mut set = |name, value: String| {
                 set_property(&mut properties, name, value.as_bytes());
             };
-            set(TIMER_ROLL_TIMES, (roll_times(&record) + 1).to_string());
+            set(
+                TIMER_ROLL_TIMES,
+                roll_times(record.properties).saturating_add(1).to_string(),
+            );
             set(TIMER_ROLLED_FROM, position.to_string());
             let properties = Cow::Owned(properties);
             copies.push(Delivery::message(TIMER_TOPIC, 0, record, properties));
@@ -981,8 +978,8 @@ fn place(unit: &TimerUnit) -> (u64, u32) {
     (unit.phy_offset, unit.size)
 }
 
-fn roll_times(record: &RecordView<'_>) -> i64 {
-    let times = record.property(TIMER_ROLL_TIMES);
+fn roll_times(properties: &[u8]) -> i64 {
+    let times = find_property(properties, TIMER_ROLL_TIMES);
     let times = times.and_then(|times| std::str::from_utf8(times).ok()?.parse().ok());
     times.unwrap_or(0)
 }
@@ -993,29 +990,49 @@ struct Slot {
     units: Vec<TimerUnit>,
     /// Number of delivered messages.
     at: usize,
-    /// The keys of recalled messages: `<topic>+<UNIQ_KEY>`, or only `<UNIQ_KEY>` in newer versions of upstream.
-    deleted: HashSet<Vec<u8>>,
-    /// The highest TIMER_ROLL_TIMES of each UNIQ_KEY. Apache's broker copies a message that waits for a long time; only
-    /// the last copy is delivered.
-    rolled: HashMap<Vec<u8>, i64>,
+    cancellations: Cancellations,
 }
 
-impl Slot {
-    fn is_void(&self, record: &RecordView<'_>) -> bool {
-        if self.deleted.is_empty() && self.rolled.is_empty() {
+/// The real topic of a timer record, and a `UNIQ_KEY`.
+type MessageKey = (Vec<u8>, Vec<u8>);
+
+/// The messages of a slot that are not delivered. A record cancels only messages of its own topic.
+#[derive(Default)]
+struct Cancellations {
+    recalled: HashSet<MessageKey>,
+    /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
+    /// long time; only the last copy is delivered.
+    rolled: HashMap<MessageKey, i64>,
+}
+
+impl Cancellations {
+    fn key(properties: &[u8], name: &str) -> Option<MessageKey> {
+        let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
+        Some((value(property::REAL_TOPIC)?, value(name)?))
+    }
+
+    fn add(&mut self, properties: &[u8]) {
+        if let Some((topic, key)) = Self::key(properties, TIMER_DEL_UNIQKEY) {
+            // `<topic>+<UNIQ_KEY>`, or only the key in some versions of upstream.
+            let key = key.strip_prefix(&*[&*topic, b"+"].concat()).unwrap_or(&key);
+            self.recalled.insert((topic, key.to_vec()));
+        } else if let Some(key) = Self::key(properties, property::UNIQ_KEY) {
+            let times = self.rolled.entry(key).or_default();
+            *times = (*times).max(roll_times(properties));
+        }
+    }
+
+    fn covers(&self, properties: &[u8]) -> bool {
+        if self.recalled.is_empty() && self.rolled.is_empty() {
             return false;
         }
-        let Some(key) = record.property(property::UNIQ_KEY) else {
-            return false;
-        };
-        let topic = record.property(property::REAL_TOPIC).unwrap_or_default();
-        let whole = [topic, b"+", key].concat();
-        self.deleted.contains(&whole)
-            || self.deleted.contains(key)
-            || self
-                .rolled
-                .get(key)
-                .is_some_and(|times| roll_times(record) < *times)
+        Self::key(properties, property::UNIQ_KEY).is_some_and(|key| {
+            self.recalled.contains(&key)
+                || self
+                    .rolled
+                    .get(&key)
+                    .is_some_and(|times| roll_times(properties) < *times)
+        })
     }
 }
 
@@ -1097,5 +1114,27 @@ impl Work {
         [&self.progress, &self.heard].into_iter().any(|known| {
             offset < known.queue_offset && known.is_delivered(unit.due_ms, unit.phy_offset)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_cancels_only_messages_of_its_own_topic() {
+        let message = |topic| format!("REAL_TOPIC\x01{topic}\x02UNIQ_KEY\x01k\x02").into_bytes();
+        for (name, value) in [
+            (TIMER_DEL_UNIQKEY, "A+k"),
+            (TIMER_DEL_UNIQKEY, "k"),
+            (TIMER_ROLL_TIMES, "1"),
+        ] {
+            let mut record = message("A");
+            set_property(&mut record, name, value.as_bytes());
+            let mut cancellations = Cancellations::default();
+            cancellations.add(&record);
+            assert!(cancellations.covers(&message("A")), "{name}={value}");
+            assert!(!cancellations.covers(&message("B")), "{name}={value}");
+        }
     }
 }

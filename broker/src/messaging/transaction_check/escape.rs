@@ -76,10 +76,13 @@ impl TransactionCheck {
                     Some(record) => records.push(record),
                     None => {
                         tracing::warn!(offset, "an open half message is gone from the log");
-                        table.finish(HalfOffset {
-                            own: offset,
-                            origin: offset,
-                        });
+                        table.finish(
+                            HalfOffset {
+                                own: offset,
+                                origin: offset,
+                            },
+                            end,
+                        );
                     }
                 }
             }
@@ -91,7 +94,7 @@ impl TransactionCheck {
             for (half, outcome) in halves.iter().zip(others.send(&messages)) {
                 match outcome {
                     Ok(()) => {
-                        table.finish(half.offset);
+                        table.finish(half.offset, end);
                     }
                     Err(reason) if result.is_ok() => result = Err(reason),
                     Err(_) => {}

@@ -50,6 +50,8 @@ pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 /// The leases of popped messages, see [`crate::leases`].
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
+/// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
+pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
 
@@ -765,7 +767,7 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
 
 /// Whether clients may send to the topic.
 pub fn may_be_sent_to(topic: &str) -> bool {
-    !NOT_ALLOWED_TO_SEND.contains(&topic)
+    !NOT_ALLOWED_TO_SEND.contains(&topic) && !topic.starts_with(REVIVE_TOPIC_PREFIX)
 }
 
 /// Checks the characters and the length of a topic's name. The error is a sentence.
