@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{Error, NotWritable, PutError};
-use crate::put::{Appended, PutMessage};
+use crate::put::{AppendPriority, Appended, PutMessage};
 use crate::record::Record;
 use crate::store::Store;
 
@@ -25,8 +25,6 @@ const MAX_KEYS: usize = 7 << 15;
 const UNITS: usize = 1_024;
 /// Limit of the bytes that are read together, except for a single larger record.
 const READ_BYTES: usize = 1 << 20;
-/// Copies are refused if less than this would be free on the disk afterwards.
-const SPARE_BYTES: u64 = 8 << 20;
 
 /// Hash of a key. With 128 bits and random seeds, no two keys have the same.
 type KeyHash = [u64; 2];
@@ -244,12 +242,9 @@ impl Store {
         copies: &[(NewestRecord, PutMessage<'_>)],
     ) -> Result<Appended, PutError> {
         let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
-        self.accepts_copies(
-            copies
-                .iter()
-                .map(|(record, _)| u64::from(record.size))
-                .sum(),
-        )?;
+        self.admits(AppendPriority::Essential, || {
+            copies.iter().map(|(record, _)| record.size as usize).sum()
+        })?;
         let mut encoded = SmallVec::new();
         // The record was accepted before, perhaps with another `maxMessageSize`.
         self.encode(&messages, usize::MAX, &mut encoded)?;
@@ -259,19 +254,6 @@ impl Store {
                 false => Err(PutError::Busy("a record has become newer than its copy")),
             }
         })
-    }
-
-    fn accepts_copies(&self, bytes: u64) -> Result<(), PutError> {
-        match self.writable() {
-            Err(NotWritable::DiskFull(reason)) => {
-                let free = crate::retention::disk_usage(self.log.dir()).free;
-                match free > bytes + SPARE_BYTES && !self.stalled.load(Ordering::Acquire) {
-                    true => Ok(()),
-                    false => Err(NotWritable::DiskFull(reason).into()),
-                }
-            }
-            other => Ok(other?),
-        }
     }
 
     fn is_newest(&self, record: &NewestRecord) -> bool {

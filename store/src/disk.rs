@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::path::Path;
 
 /// Writes and syncs of log, queue and index files, and the removal of their pages from the page cache. Everything else
 /// uses `std::fs`.
@@ -17,6 +18,32 @@ pub trait Disk: Send + Sync + 'static {
     /// file must be synced.
     fn sync_everything(&self, folder: &File) -> Option<io::Result<()>> {
         crate::platform::sync_file_system(folder)
+    }
+    /// Usage of the file system that contains `path`; zeros if it cannot be determined.
+    fn usage(&self, path: &Path) -> DiskUsage {
+        rustix::fs::statvfs(path).map_or(DiskUsage::default(), |stat| DiskUsage {
+            total: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
+            free: stat.f_bavail * stat.f_frsize,
+        })
+    }
+}
+
+/// Size and free space of a file system in bytes. As in `df`, space that is reserved for root
+/// counts as neither.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskUsage {
+    pub total: u64,
+    pub free: u64,
+}
+
+impl DiskUsage {
+    /// The used fraction, from 0 to 1.
+    pub(crate) fn ratio(self) -> f64 {
+        if self.total == 0 {
+            0.0
+        } else {
+            1.0 - self.free as f64 / self.total as f64
+        }
     }
 }
 

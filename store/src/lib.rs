@@ -53,14 +53,14 @@ pub use clock::{Clock, SystemClock};
 pub use compaction::{NewestRecord, NewestRecords};
 pub use config::{FlushDiskType, FrameConfig, StoreConfig};
 pub use consume_queue::{ConsumeQueue, QueueListener};
-pub use disk::{Disk, RealDisk};
+pub use disk::{Disk, DiskUsage, RealDisk};
 pub use error::{Error, NotWritable, PutError};
 pub use frame::{EntryId, FRAME_HEADER, Frame, FrameStamp};
 pub use get::{Filter, GetOutcome, GetRequest, GetResult, GetStatus, PropertyFilter};
 pub use light::{LIGHT_QUEUE_PREFIX, is_light_queue};
 pub use log_files::{LogExtent, LogFiles, RESTORED, begin_group, cut_log};
 pub use platform::memory_bytes;
-pub use put::{Appended, AppendedRecord, Arrival, PutMessage, TagsCode};
+pub use put::{AppendPriority, Appended, AppendedRecord, Arrival, PutMessage, TagsCode};
 pub use slot_file::{SlotFile, replace_file};
 pub use store::{
     ArrivalListener, Boundary, Confirm, DeletionGuard, LastStop, QueryResult, RuntimeFigures,

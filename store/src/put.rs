@@ -16,6 +16,19 @@ pub enum TagsCode {
     DelayMs(i64),
 }
 
+/// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendPriority {
+    /// None of it: new messages.
+    Producer,
+    /// Half of it: what follows from accepted messages, such as retries, dead letters and commits.
+    /// Failing consumers cause many of these, which must leave room for the essential ones.
+    FollowUp,
+    /// Nearly all of it: records that consumers or retention wait for, such as leases, delayed
+    /// messages that are due, copies out of the oldest segment, and a master's log.
+    Essential,
+}
+
 /// A message to append. `properties` and `body` are stored as they are.
 #[derive(Clone, Copy)]
 pub struct PutMessage<'a> {

@@ -6,36 +6,13 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use crate::error::Error;
+use crate::error::{Error, NotWritable};
+use crate::put::AppendPriority;
 use crate::store::{DeletionGuard, Store, chain};
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DiskUsage {
-    pub(crate) total: u64,
-    pub(crate) free: u64,
-}
-
-impl DiskUsage {
-    /// Used fraction of the disk, calculated like `df`: space that is reserved for root counts neither as used nor as
-    /// free.
-    pub(crate) fn ratio(self) -> f64 {
-        if self.total == 0 {
-            0.0
-        } else {
-            1.0 - self.free as f64 / self.total as f64
-        }
-    }
-}
-
-pub(crate) fn disk_usage(path: &Path) -> DiskUsage {
-    match rustix::fs::statvfs(path) {
-        Ok(stat) => DiskUsage {
-            total: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
-            free: stat.f_bavail * stat.f_frsize,
-        },
-        Err(_) => DiskUsage::default(),
-    }
-}
+/// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
+/// disk this is 1 %.
+const SPARE_BYTES: u64 = 8 << 20;
 
 fn modified_ms(path: &Path) -> io::Result<i64> {
     let modified = fs::metadata(path)?.modified()?;
@@ -53,12 +30,44 @@ enum Reason {
 
 impl Store {
     fn disk_percent(&self) -> f64 {
-        let log = disk_usage(self.log.dir()).ratio();
-        let root = disk_usage(&self.config.root).ratio();
+        let log = self.disk.usage(self.log.dir()).ratio();
+        let root = self.disk.usage(&self.config.root).ratio();
         log.max(root) * 100.0
     }
 
-    /// Refuses writes above `diskSpaceWarningLevelRatio`, and accepts them again below.
+    /// Like [`Store::writable`], for an append that may use the disk's reserve. `bytes` is called
+    /// only while the disk is full.
+    #[inline]
+    pub(crate) fn admits(
+        &self,
+        priority: AppendPriority,
+        bytes: impl FnOnce() -> usize,
+    ) -> Result<(), NotWritable> {
+        match self.writable() {
+            Err(NotWritable::DiskFull(_)) if self.fits_in_reserve(priority, bytes() as u64) => {
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    #[cold]
+    fn fits_in_reserve(&self, priority: AppendPriority, bytes: u64) -> bool {
+        let kept_percent = match priority {
+            AppendPriority::Producer => return false,
+            AppendPriority::FollowUp => (100.0 - self.live.refused_above()) / 2.0,
+            AppendPriority::Essential => 0.0,
+        };
+        let usage = self.disk.usage(self.log.dir());
+        let one_percent = usage.total / 100;
+        let kept = SPARE_BYTES
+            .min(one_percent)
+            .max((one_percent as f64 * kept_percent) as u64);
+        let unwritten = self.appended().saturating_sub(self.written());
+        usage.free > kept + unwritten + bytes && !self.stalled.load(Ordering::Acquire)
+    }
+
+    /// Refuses producers above `diskSpaceWarningLevelRatio`, and accepts them again below.
     pub(crate) fn check_disk(&self) {
         let limit = self.live.refused_above();
         let percent = self.disk_percent();

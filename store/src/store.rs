@@ -42,7 +42,7 @@ use crate::handover::Handover;
 use crate::index_file::{IndexService, index_dir};
 use crate::light::{LightQueues, is_light_queue};
 use crate::live::Live;
-use crate::put::{Appended, AppendedRecord, Arrival, PutMessage, TagsCode};
+use crate::put::{AppendPriority, Appended, AppendedRecord, Arrival, PutMessage, TagsCode};
 use crate::queue_table;
 use crate::record::{self, END_FILE_MIN_BLANK, Encoded, Fields, Peek, Record};
 use crate::recovery::{self, QUEUE_TABLE};
@@ -205,7 +205,7 @@ pub struct Store {
     pub(crate) config: StoreConfig,
     pub(crate) live: Live,
     pub(crate) clock: Arc<dyn Clock>,
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) log: Arc<Segments>,
     /// Only in a Raft log.
     pub(crate) frames: Option<FrameTable>,
@@ -836,8 +836,8 @@ impl Store {
 
     pub fn runtime_figures(&self) -> RuntimeFigures {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let log = crate::retention::disk_usage(self.log.dir());
-        let queues = crate::retention::disk_usage(&self.config.root);
+        let log = self.disk.usage(self.log.dir());
+        let queues = self.disk.usage(&self.config.root);
         let written = self.written();
         RuntimeFigures {
             commit_log_disk_ratio: log.ratio(),

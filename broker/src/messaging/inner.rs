@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use remoting::protocol::message::{RecordView, set_property};
 use smallvec::SmallVec;
-use store::{Appended, ConsumeQueue, PutError, PutMessage, Store, TIMER_TOPIC, TagsCode};
+use store::{
+    AppendPriority, Appended, ConsumeQueue, PutError, PutMessage, Store, TIMER_TOPIC, TagsCode,
+};
 
 use super::properties::{look, tags_code};
 use super::timers::{TimerRules, out_ms, set_target};
@@ -125,7 +127,7 @@ pub(super) fn append_inner(
             keys: placed.keys,
         })
         .collect();
-    append(&broker.store, &puts)
+    append(&broker.store, AppendPriority::FollowUp, &puts)
 }
 
 /// The queue and the properties under which a message is stored.
@@ -185,12 +187,16 @@ fn place<'a>(broker: &State, message: &InnerMessage<'a>) -> Result<Placed<'a>, P
 }
 
 /// Appends either all messages or none.
-pub(super) fn append(store: &Store, messages: &[PutMessage<'_>]) -> Result<Appended, PutError> {
-    match store.append(messages) {
+pub(super) fn append(
+    store: &Store,
+    priority: AppendPriority,
+    messages: &[PutMessage<'_>],
+) -> Result<Appended, PutError> {
+    match store.append_with(priority, messages) {
         Err(PutError::Busy(_)) => {
             // The buffer may be full of messages of this same socket read. Write them and try once more.
             store.drive();
-            store.append(messages)
+            store.append_with(priority, messages)
         }
         other => other,
     }

@@ -12,8 +12,8 @@ use bytes::BytesMut;
 use remoting::protocol::message::records;
 use smallvec::SmallVec;
 use store::{
-    Appended, ConsumeQueue, GetOutcome, GetRequest, GetResult, GetStatus, PutError, PutMessage,
-    TagsCode,
+    AppendPriority, Appended, ConsumeQueue, GetOutcome, GetRequest, GetResult, GetStatus, PutError,
+    PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
 
@@ -716,7 +716,7 @@ pub(super) fn append_leases(
         unique_key: "",
         keys: "",
     };
-    append(&broker.store, &[message])
+    append(&broker.store, AppendPriority::Essential, &[message])
 }
 
 /// Whether the group would find a message now. In an ordered queue, no other consumer may have messages.

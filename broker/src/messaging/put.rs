@@ -13,7 +13,7 @@ use remoting::protocol::message::{batch_messages, push_property, set_property};
 use remoting::protocol::response_code;
 use remoting::protocol::send::SendHeader;
 use smallvec::SmallVec;
-use store::{Appended, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{AppendPriority, Appended, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
@@ -469,7 +469,8 @@ impl<'a> Putter<'a> {
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<Appended, Refusal> {
-        append(&self.broker.store, messages).map_err(|e| self.put_refusal(&e))
+        append(&self.broker.store, AppendPriority::Producer, messages)
+            .map_err(|e| self.put_refusal(&e))
     }
 
     fn count(&self, topic: &Topic, appended: &Appended) {

@@ -14,9 +14,23 @@ impl Store {
     ///
     /// In a Raft log, all records together form one entry, and only the leader may append.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<Appended, PutError> {
+        self.append_with(AppendPriority::Producer, messages)
+    }
+
+    /// Like [`Store::append`], but `priority` decides whether a full disk refuses the records.
+    pub fn append_with(
+        &self,
+        priority: AppendPriority,
+        messages: &[PutMessage<'_>],
+    ) -> Result<Appended, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
         let result = self
-            .writable()
+            .admits(priority, || {
+                messages
+                    .iter()
+                    .map(|m| m.body.len() + m.properties.len())
+                    .sum()
+            })
             .map_err(PutError::from)
             .and_then(|()| self.encode(messages, self.config.max_message_size, &mut encoded))
             .and_then(|()| self.append_encoded(messages, &mut encoded, || Ok(())));
@@ -304,7 +318,7 @@ impl Store {
     /// the first position may be the start of any segment. Returns the new end of the log. From now on, queues and
     /// index are filled by reading the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.writable()?;
+        self.admits(AppendPriority::Essential, || bytes.len())?;
         let mut state = self.append.lock();
         let end = state.tail.position;
         if position != end {

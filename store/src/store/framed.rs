@@ -86,7 +86,7 @@ impl Store {
     /// Opens the gate: `append` creates entries of this term from now on. All existing entries must be committed and in
     /// their queues, because the next queue offsets follow them.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
-        self.writable()?;
+        self.admits(AppendPriority::Essential, || 0)?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let mut state = self.append.lock();
         if term < table.last().term {
@@ -247,7 +247,7 @@ impl Store {
     /// Appends an entry without messages on behalf of the leader's broker. Like entries of `append`, it needs an open
     /// gate and is stamped. Call [`Store::drive`] afterwards.
     pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<Frame, PutError> {
-        self.writable()?;
+        self.admits(AppendPriority::Essential, || body.len())?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
         let total = self.fits(FRAME_HEADER + body.len())?;
         let mut state = self.append.lock();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use remoting::protocol::message::{RecordView, property, remove_property, tags_code};
-use store::{ConsumeQueue, PutError, PutMessage, Store, TagsCode};
+use store::{AppendPriority, ConsumeQueue, PutError, PutMessage, Store, TagsCode};
 
 use crate::stats::BrokerStatsManager;
 use crate::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
@@ -327,7 +327,7 @@ impl Delivery {
             .zip(&queues)
             .map(|(message, queue)| message.put(queue))
             .collect();
-        let appended = self.store.append(&puts)?;
+        let appended = self.store.append_with(AppendPriority::Essential, &puts)?;
         self.store.drive();
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
         let of_same_topic = |a: &(&Due<'_>, _), b: &(&Due<'_>, _)| a.0.topic == b.0.topic;

@@ -35,6 +35,9 @@ const LOOK_AT_CLOCK_MS: i64 = 1_000;
 const SMALL_STEP_MS: i64 = 1_000;
 /// How long a stop waits until delivered messages are on disk. After that, the older offsets are kept.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval in which a checkpoint that waits for the log is looked at.
+const CHECKPOINT_POLL_MS: i64 = 50;
+
 /// The delays of the levels, beginning with level 1.
 #[derive(Debug, Clone)]
 pub struct DelayLevels(Vec<Duration>);
@@ -113,6 +116,9 @@ struct Delivered {
     /// End of the last delivered message in the log.
     end: u64,
     dirty: bool,
+    /// Content for the file, which is saved once the log is on disk up to this position. It is fixed
+    /// beforehand, because under steady traffic the newest delivery is never on disk.
+    checkpoint: Option<(u64, String)>,
 }
 
 #[derive(Debug, Default)]
@@ -229,7 +235,8 @@ impl ScheduleMessageService {
         }
         let end = self.delivered.lock().end;
         if self.store.flushed() >= end || self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
-            self.persist();
+            self.take_checkpoint();
+            self.save_checkpoint();
         }
     }
 
@@ -290,6 +297,7 @@ impl ScheduleMessageService {
             *own = (*own).max(told);
         }
         delivered.readable = delivered.offsets.clone();
+        delivered.checkpoint = None;
         if let Some(version) = wrapper.data_version
             && version.counter > delivered.version.counter
         {
@@ -326,14 +334,23 @@ impl ScheduleMessageService {
         (1..=self.levels.max()).filter_map(of_level).collect()
     }
 
-    fn persist(&self) {
+    fn take_checkpoint(&self) {
         let mut delivered = self.delivered.lock();
         if delivered.dirty {
             delivered.settle(self.store.confirm_offset());
             delivered.dirty = !delivered.unconfirmed.is_empty();
             delivered.version.next_version(self.clock.now_ms());
-            self.saver.save(self.path.clone(), delivered.encode());
+            delivered.checkpoint = Some((delivered.end, delivered.encode()));
         }
+    }
+
+    /// Saves the checkpoint if its deliveries are on disk. Returns whether it still waits for that.
+    fn save_checkpoint(&self) -> bool {
+        let checkpoint = &mut self.delivered.lock().checkpoint;
+        if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed()) {
+            self.saver.save(self.path.clone(), text);
+        }
+        checkpoint.is_some()
     }
 
     /// Goes back to the visible offsets, because messages behind them may be lost with the leader. They are delivered
@@ -375,22 +392,19 @@ impl ScheduleMessageService {
                     }
                 }
             }
-            let mut next = resting.values().map(|range| range.end).min();
             let monotonic = self.clock.monotonic();
-            if monotonic >= persist_at {
-                let (dirty, end) = {
-                    let delivered = self.delivered.lock();
-                    (delivered.dirty, delivered.end)
-                };
-                if dirty && self.store.flushed() >= end {
-                    self.persist();
-                }
+            if monotonic >= persist_at && self.delivered.lock().checkpoint.is_none() {
+                self.take_checkpoint();
                 persist_at = monotonic + self.persist_interval;
             }
-            if self.delivered.lock().dirty {
-                let persist_at = now + millis(persist_at.saturating_sub(monotonic));
-                next = Some(next.map_or(persist_at, |next| next.min(persist_at)));
-            }
+            let save_at = if self.save_checkpoint() {
+                self.store.request_flush();
+                Some(now + CHECKPOINT_POLL_MS)
+            } else {
+                let is_dirty = self.delivered.lock().dirty;
+                is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
+            };
+            let next = resting.values().map(|range| range.end).chain(save_at).min();
             if self.wait(again, next) {
                 return;
             }
@@ -549,6 +563,7 @@ impl Delivered {
 
     fn replaced(&mut self) {
         self.unconfirmed.clear();
+        self.checkpoint = None;
         self.end = 0;
         self.era += 1;
     }

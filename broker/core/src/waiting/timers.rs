@@ -476,6 +476,7 @@ impl TimerMessageService {
             unsettled: VecDeque::new(),
             settled: (0, progress),
             noted: progress,
+            checkpoint: None,
             synced: progress,
             synced_at: self.clock.monotonic(),
             heard: TimerProgress::default(),
@@ -599,6 +600,7 @@ impl TimerMessageService {
             Ok(())
         })?;
         work.unsettled.clear();
+        work.checkpoint = None;
         work.slot = None;
         work.to_copy.clear();
         work.progress = progress;
@@ -875,7 +877,7 @@ impl TimerMessageService {
     fn save(&self, work: &mut Work) -> Result<Option<Duration>, Failure> {
         let io = |error| Failure::Later(format!("the progress of timer messages: {error}"));
         work.settle(self.store.confirm_offset());
-        let (end, settled) = work.settled;
+        let (_, settled) = work.settled;
         if settled != work.noted {
             work.files.note(&settled).map_err(io)?;
             work.noted = settled;
@@ -888,21 +890,23 @@ impl TimerMessageService {
         if since < SYNC_EVERY {
             return Ok(Some(SYNC_EVERY - since));
         }
+        let (end, progress) = *work.checkpoint.get_or_insert(work.settled);
         if self.store.flushed() < end {
-            return Ok(Some(LOOK_AGAIN));
+            self.store.request_flush();
+        } else {
+            self.sync(work, progress)?;
         }
-        self.sync(work)?;
-        Ok((!work.unsettled.is_empty()).then_some(LOOK_AGAIN))
+        Ok(Some(LOOK_AGAIN))
     }
 
     /// Syncs the index and the progress. The delivered messages are already on disk.
-    fn sync(&self, work: &mut Work) -> Result<(), Failure> {
-        let settled = work.settled.1;
+    fn sync(&self, work: &mut Work, settled: TimerProgress) -> Result<(), Failure> {
         self.with_index(TimerIndex::sync)?;
         work.files
             .sync(&settled)
             .map_err(|error| Failure::Later(error.to_string()))?;
         self.with_index(|index| index.forget_before(settled.read_time_ms))?;
+        work.checkpoint = None;
         work.synced = settled;
         work.synced_at = self.clock.monotonic();
         Ok(())
@@ -916,7 +920,7 @@ impl TimerMessageService {
             return Ok(());
         }
         self.save(&mut work)?;
-        self.sync(&mut work)?;
+        self.sync(&mut work, settled)?;
         if self.store.config().frames.is_none() {
             self.write_for_upstream(&mut work, &settled)
                 .map_err(|error| {
@@ -1053,6 +1057,9 @@ struct Work {
     unsettled: VecDeque<(u64, TimerProgress)>,
     settled: (u64, TimerProgress),
     noted: TimerProgress,
+    /// Progress that is synced once the log is on disk up to this position. It is fixed beforehand,
+    /// because under steady traffic the newest delivery is never on disk.
+    checkpoint: Option<(u64, TimerProgress)>,
     synced: TimerProgress,
     synced_at: Duration,
     /// The last progress of another member.
@@ -1104,6 +1111,11 @@ impl Work {
 
     fn settle(&mut self, confirm: u64) {
         while let Some(next) = self.unsettled.front().filter(|next| next.0 <= confirm) {
+            let (old, new) = (self.settled.1, next.1);
+            if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
+                // The clock was set back, or the log was truncated.
+                self.checkpoint = None;
+            }
             self.settled = *next;
             self.unsettled.pop_front();
         }
