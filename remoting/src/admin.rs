@@ -11,7 +11,6 @@ mod users;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +29,7 @@ use crate::client::RemotingClient;
 use crate::connection::InvokeError;
 use crate::properties::{self, Properties};
 use crate::protocol::body::*;
+use crate::protocol::compression::{DecompressError, decompress};
 use crate::protocol::header::*;
 use crate::protocol::message::{RecordView, records, sys_flag};
 use crate::protocol::{
@@ -160,33 +160,14 @@ pub struct Message {
     pub properties: BTreeMap<String, String>,
 }
 
-/// Why the content of a message cannot be shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unreadable {
-    /// The body says that it is compressed, but it is damaged.
-    Damaged,
-    /// The compression is none of zlib.
-    Compression,
-}
-
 impl Message {
     /// The body, decompressed if necessary, and at most this many bytes of it.
-    pub fn content(&self, most: u64) -> std::result::Result<Cow<'_, [u8]>, Unreadable> {
-        /// Old clients do not name the compression.
-        const ZLIB: [i32; 2] = [0, 0x300];
+    pub fn content(&self, most: u64) -> std::result::Result<Cow<'_, [u8]>, DecompressError> {
         if self.sys_flag & sys_flag::COMPRESSED == 0 {
             let most = usize::try_from(most).unwrap_or(usize::MAX);
             return Ok(Cow::Borrowed(&self.body[..self.body.len().min(most)]));
         }
-        if !ZLIB.contains(&(self.sys_flag & sys_flag::COMPRESSION_MASK)) {
-            return Err(Unreadable::Compression);
-        }
-        let mut content = Vec::new();
-        flate2::read::ZlibDecoder::new(self.body.as_slice())
-            .take(most)
-            .read_to_end(&mut content)
-            .map_err(|_| Unreadable::Damaged)?;
-        Ok(Cow::Owned(content))
+        decompress(self.sys_flag, &self.body, most).map(Cow::Owned)
     }
 }
 

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use remoting::admin::{
-    Admin, Error, Message, Sent, TEMPLATE_TOPIC, TOOLS_GROUP, Unreadable, publish_queues, send_to,
-    unique_id,
+    Admin, Error, Message, Sent, TEMPLATE_TOPIC, TOOLS_GROUP, publish_queues, send_to, unique_id,
 };
 use remoting::protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, GetConsumerListByGroupResponseBody, HeartbeatData,
     MessageModel, MessageQueue, PERM_READ, SubscriptionData, TopicRouteData,
 };
+use remoting::protocol::compression::DecompressError;
 use remoting::protocol::header::{
     GetConsumerListByGroupRequestHeader, PullMessageRequestHeader, PullMessageResponseHeader,
     UnregisterClientRequestHeader,
@@ -318,10 +318,10 @@ pub(crate) fn allocate<'a>(
 pub(crate) fn shown_body(message: &Message, letters: usize) -> String {
     let bytes = match message.content(MAX_INFLATED) {
         Ok(bytes) => bytes,
-        Err(Unreadable::Damaged) => {
+        Err(DecompressError::Damaged) => {
             return format!("<{} bytes that cannot be inflated>", message.body.len());
         }
-        Err(Unreadable::Compression) => {
+        Err(DecompressError::UnknownType) => {
             return format!("<{} compressed bytes>", message.body.len());
         }
     };

@@ -37,6 +37,8 @@ pub enum Filter<'a> {
     All,
     /// Hashes of the wanted tags, sign-extended to 64 bits.
     Tags(&'a [i64]),
+    /// The same, and the records that have one of the hashes must pass the filter.
+    ExactTags(&'a [i64], &'a dyn PropertyFilter),
     Properties(&'a dyn PropertyFilter),
 }
 
@@ -87,7 +89,7 @@ const STEP: usize = 128;
 impl Filter<'_> {
     fn by_tags_code(&self, tags_code: i64) -> bool {
         match self {
-            Filter::Tags(wanted) => wanted.contains(&tags_code),
+            Filter::Tags(wanted) | Filter::ExactTags(wanted, _) => wanted.contains(&tags_code),
             Filter::All | Filter::Properties(_) => true,
         }
     }
@@ -99,7 +101,7 @@ impl Filter<'_> {
 
     fn by_record(&self, record: &[u8]) -> bool {
         match self {
-            Filter::Properties(filter) => {
+            Filter::Properties(filter) | Filter::ExactTags(_, filter) => {
                 record::properties(record).is_some_and(|properties| filter.matches(properties))
             }
             Filter::All | Filter::Tags(_) => true,

@@ -265,9 +265,14 @@ impl State {
         agreed
     }
 
-    /// Deletes the other data of a topic that was removed from the table: offsets, statistics, queues.
+    /// Deletes the other data of a topic that was removed from the table: leases, offsets,
+    /// statistics, queues.
     pub fn forget_topic(&self, topic: &str) -> Result<(), store::Error> {
+        self.leases
+            .remove_queues(|group, popped, id| id.source.topic(group, popped) == topic);
         self.metadata.offsets.remove_topic(topic);
+        // After a crash, the old offsets would skip messages of a new topic with this name.
+        self.metadata.offsets.persist(&self.metadata.saver);
         self.node.stats.forget_topic(topic);
         self.store.delete_topic(topic)
     }

@@ -6,13 +6,14 @@ use std::fmt::Write as _;
 use std::io::Read;
 
 use bytes::Bytes;
-use flate2::read::{GzDecoder, ZlibDecoder};
+use flate2::read::GzDecoder;
 use grpc::code;
 use grpc::message::{
     self, Digest, Message, RecoverOrphanedTransactionCommand, Resource, Status, SystemProperties,
     TelemetryCommand, Timestamp, digest, encoding, message_type,
 };
 use md5::Digest as _;
+use remoting::protocol::compression::decompress;
 use remoting::protocol::header::{CheckTransactionStateRequestHeader, PopMessageResponseHeader};
 use remoting::protocol::message::{
     MessageId, RecordView, java_string_hash, properties, property, push_property, records, sys_flag,
@@ -417,7 +418,7 @@ pub(super) fn incoming(record: &RecordView<'_>) -> Message {
             false => users.insert(name.into_owned(), value.into_owned()),
         };
     }
-    let body = body(record);
+    let (body, body_encoding) = body(record.sys_flag, record.body);
     let mut take = |name| own.remove(name);
     let delivered = take(property::TIMER_DELIVER_MS).and_then(|time| time.parse().ok());
     let message_group = take(property::SHARDING_KEY);
@@ -439,7 +440,7 @@ pub(super) fn incoming(record: &RecordView<'_>) -> Message {
             kind: digest::MD5,
             checksum: md5(&body),
         }),
-        body_encoding: encoding::IDENTITY,
+        body_encoding,
         message_type: kind,
         born_timestamp: Some(Timestamp::of_millis(record.born_timestamp)),
         born_host: take(BORN_HOST).unwrap_or_else(|| record.born_host.ip().to_string()),
@@ -470,15 +471,17 @@ fn md5(body: &[u8]) -> String {
     text
 }
 
-/// Producers that use remoting compress long bodies, mostly with zlib. Not all gRPC clients can read that. There are no decoders
-/// here for LZ4 and ZSTD, which only Java's producers can be set to.
-fn body(record: &RecordView<'_>) -> Bytes {
-    let plain = || Bytes::copy_from_slice(record.body);
-    let is_zlib = matches!(record.sys_flag & sys_flag::COMPRESSION_MASK, 0 | 0x300);
-    if record.sys_flag & sys_flag::COMPRESSED == 0 || !is_zlib {
-        return plain();
+/// The body for a consumer, and its [`encoding`]. Not all gRPC clients can read what remoting
+/// producers compress, so it is decompressed here. If that fails, it is marked `GZIP`, as upstream
+/// marks every compression, so that no application takes it for the content.
+fn body(flags: i32, stored: &[u8]) -> (Bytes, i32) {
+    if flags & sys_flag::COMPRESSED == 0 {
+        return (Bytes::copy_from_slice(stored), encoding::IDENTITY);
     }
-    unpack(ZlibDecoder::new(record.body), MAX_BODY).unwrap_or_else(|_| plain())
+    match decompress(flags, stored, MAX_BODY + 1) {
+        Ok(content) if content.len() as u64 <= MAX_BODY => (content.into(), encoding::IDENTITY),
+        _ => (Bytes::copy_from_slice(stored), encoding::GZIP),
+    }
 }
 
 /// Where the half message of a transaction is, and its id.
@@ -715,6 +718,33 @@ mod tests {
                 .insert(name.to_owned(), "1".to_owned());
             let sent = outgoing("T", message, 100).unwrap();
             assert!(find_property(sent.properties.as_bytes(), name).is_some());
+        }
+    }
+
+    #[test]
+    fn every_compression_is_undone_or_marked() {
+        use base64::Engine as _;
+        // From the compressors of the Java client 5.3.3: LZ4, ZSTD, zlib.
+        for (flags, recorded) in [
+            (
+                0x101,
+                "BCJNGGBwczYAAACfYW4gb3JkZXIgCQD//////////////////////////////////////////////ypQcmRlciAAAAAA",
+            ),
+            (0x201, "KLUv/QBYjAAASGFuIG9yZGVyIAEAHIN8OQIBAAA="),
+            (
+                0x301,
+                "eF7txrEJADAIALBXfE3QVcH/h/5Rkik5sVd9kSIiIiIiIiIiIiIiIiIiIiIi/+YB30FgrQ==",
+            ),
+        ] {
+            let stored = base64::prelude::BASE64_STANDARD.decode(recorded).unwrap();
+            let content = Bytes::from("an order ".repeat(1000));
+            assert_eq!(body(flags, &stored), (content, encoding::IDENTITY));
+            for (flags, stored) in [(flags, &stored[..20]), (0x401, &stored)] {
+                assert_eq!(
+                    body(flags, stored),
+                    (Bytes::copy_from_slice(stored), encoding::GZIP)
+                );
+            }
         }
     }
 }

@@ -384,7 +384,8 @@ impl Gateway {
         let header = PopMessageRequestHeader {
             consumer_group: group.clone(),
             topic: topic.clone(),
-            queue_id: if is_ordered { queue.id } else { -1 },
+            // A push consumer polls all its queues at once, a simple one only one after the other.
+            queue_id: if is_ordered && is_push { queue.id } else { -1 },
             max_msg_nums: request.batch_size.clamp(1, most),
             invisible_time: invisible,
             poll_time: i64::try_from(poll.as_millis()).unwrap_or(0),
@@ -729,12 +730,12 @@ impl grpc::Service for Gateway {
             self.admit(&from)?;
             let mut message_queues = self.queues(&topic_of(request.topic)?).await?;
             // A simple consumer asks one queue after the other, and would wait at each of an empty broker.
-            let sessions = self.sessions.lock();
-            let group = sessions
+            if self
+                .sessions
+                .lock()
                 .get(&from.client_id)
-                .and_then(|session| session.asks_for());
-            drop(sessions);
-            if group.is_some_and(|group| !self.is_ordered(&group)) {
+                .is_some_and(|session| session.is_simple_consumer())
+            {
                 message_queues = route::assigned(message_queues, false);
             }
             Ok(QueryRouteResponse {

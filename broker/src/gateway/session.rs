@@ -215,10 +215,9 @@ impl Session {
         profile.is_push = kind == client_type::PUSH_CONSUMER;
     }
 
-    /// The group of a simple consumer. Such a client asks for messages when its application wants some.
-    pub(super) fn asks_for(&self) -> Option<String> {
+    pub(super) fn is_simple_consumer(&self) -> bool {
         let profile = self.profile.lock();
-        (!profile.is_push && !profile.group.is_empty()).then(|| profile.group.clone())
+        !profile.is_push && !profile.group.is_empty()
     }
 
     /// Registers the client, as remoting clients do every 30 s.

@@ -167,6 +167,20 @@ pub(crate) fn reset(broker: &State, group: &str, topic: &str, queue_id: i32, nex
     broker.held.wake_pop(topic, group);
 }
 
+/// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
+pub(crate) fn clear_group(broker: &State, deleted: &str) -> Result<(), PutError> {
+    let mut writer = Writer::default();
+    broker.leases.remove_queues(|group, topic, id| {
+        if group == deleted {
+            writer.push(group, topic, id, &Change::CLEARED);
+        }
+        group == deleted
+    });
+    store(broker, &mut writer)?;
+    broker.store.drive();
+    Ok(())
+}
+
 /// Commits the offset of the first message that is not acknowledged.
 pub(super) fn commit(broker: &State, group: &str, topic: &str, id: QueueId, leases: &Queue) {
     let stored = id.source.topic(group, topic);

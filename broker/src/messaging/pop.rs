@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use super::inner::{append, own_topic, queue_of};
 use super::leases;
 use super::put::busy;
+use super::revive::Redelivery;
 use crate::State;
 use crate::filter::Filter;
 use crate::leases::queue::{BatchId, Change, MAX_BATCH, Order, Queue, Turn};
@@ -264,7 +265,11 @@ fn sources(
 ) -> SmallVec<[(Source, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut found = SmallVec::new();
-    found.push((Source::Topic, Arc::clone(&job.topic)));
+    // The topic may have been deleted or created again while the pop was waiting.
+    let Some(topic) = topics.get(job.topic.name()) else {
+        return found;
+    };
+    found.push((Source::Topic, Arc::clone(topic)));
     for source in [Source::Retry, Source::RetryV2] {
         if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name())) {
             found.push((source, Arc::clone(topic)));
@@ -314,21 +319,58 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
         return Attempt::Nothing;
     };
     let offsets = &broker.metadata.offsets;
-    if offsets.query(&job.group, &name, queue_id.id).is_none() {
-        let first = first_offset(broker, job, queue_id, queue);
-        offsets.commit(&job.group, &name, queue_id.id, first);
-    }
+    let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
+    let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
     let consumption = broker.leases.open(&job.group, job.topic.name());
     let mut hand = Hand::new(broker, job);
+    let max_retries = broker
+        .metadata
+        .groups
+        .find(&job.group)
+        .map_or(i32::MAX, |group| group.retry_max_times);
     let (from, turn) = {
         let Some(mut book) = consumption.lock() else {
             return Attempt::Nothing;
         };
+        // A deletion takes this lock after it has changed the table, and removes offsets afterwards.
+        if !broker
+            .metadata
+            .topics
+            .get(&name)
+            .is_some_and(|current| Arc::ptr_eq(&current, &topic))
+        {
+            return Attempt::More;
+        }
+        if let Some(first) = first
+            && offsets.query(&job.group, &name, queue_id.id).is_none()
+        {
+            offsets.commit(&job.group, &name, queue_id.id, first);
+        }
         let Some(leases) = hand.position(&mut book, queue_id, &topic, queue) else {
             return Attempt::More;
         };
         let from = leases.next();
         let turn = hand.turn(leases);
+        if matches!(turn, Turn::Again(_)) {
+            let exhausted: Vec<_> = leases
+                .exhausted(hand.pop_time, max_retries)
+                .map(|(batch, offsets)| (queue_id, batch, offsets))
+                .collect();
+            if !exhausted.is_empty() {
+                drop(book);
+                let dead_letters = Redelivery {
+                    broker,
+                    consumption: &consumption,
+                    retries_in_place: max_retries,
+                };
+                let moved = dead_letters.run(&exhausted);
+                broker.leases.ring();
+                return moved.map_or_else(
+                    |error| Attempt::Refused(leases::refusal(&error)),
+                    |()| Attempt::More,
+                );
+            }
+        }
         if turn == Turn::Taken || !book.being_read.insert(queue_id) {
             return Attempt::More;
         }
@@ -454,10 +496,10 @@ impl<'a> Hand<'a> {
             offset,
             max_count: u32::try_from(rest).unwrap_or(0),
             max_bytes: MAX_BYTES.saturating_sub(self.records.len()),
-            // A message that is handed out again was wanted before.
-            filter: match id.source {
-                Source::Topic => self.job.filter.as_filter(),
-                Source::Retry | Source::RetryV2 => store::Filter::All,
+            // As in upstream, retries are filtered by tags but not by SQL92.
+            filter: match &self.job.filter {
+                Filter::Sql(_) if id.source != Source::Topic => store::Filter::All,
+                filter => filter.as_filter(),
             },
         }
     }
@@ -680,7 +722,9 @@ impl<'a> Hand<'a> {
         let bytes = self.records.len() as u64;
         let of_group = self.job.topic.group_stats(stats, group);
         stats.get(&of_group, self.count as u64, bytes);
-        if self.rest > 0 || self.has_more {
+        // Several ordered queues can become free at once, with one wake-up for all of them.
+        let may_leave_queues = self.job.attempt.is_some() && self.job.queue_id.is_none();
+        if self.rest > 0 || self.has_more || may_leave_queues {
             broker.held.wake_pop(topic, group);
         }
         Attempt::Popped(Box::new(Popped {

@@ -18,6 +18,7 @@ use super::inner::{append_inner, copy_of, own_topic};
 use super::leases::record_at;
 use crate::State;
 use crate::leases::{Consumption, QueueId, Source};
+use crate::state::Metadata;
 use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, Topic};
 
 /// A group that has not asked for messages of a topic with pops for this long does not pop them.
@@ -58,6 +59,33 @@ pub(super) fn with_original_topic(record: &RecordView<'_>, topic: &[u8]) -> Vec<
         set_property(&mut properties, property::RETRY_TOPIC, topic);
     }
     properties
+}
+
+/// The retry topics that hold only popped messages of this topic. `%RETRY%a_b_c` may belong to any
+/// of the groups `a`, `a_b` and `a_b_c`; it is left out if another one of them may use it.
+pub(crate) fn pop_retry_topics(broker: &State, topic: &str) -> Vec<String> {
+    let Metadata {
+        topics,
+        groups,
+        offsets,
+        ..
+    } = &broker.metadata;
+    let is_shared = |retry_topic: &str| {
+        let rest = &retry_topic[RETRY_GROUP_TOPIC_PREFIX.len()..];
+        groups.find(rest).is_some()
+            || rest.match_indices('_').any(|(at, _)| {
+                let (group, popped) = (&rest[..at], &rest[at + 1..]);
+                popped != topic && offsets.offsets(group, popped).is_some()
+            })
+    };
+    offsets
+        .groups_of_topic(topic)
+        .iter()
+        .flat_map(|group| {
+            [Source::Retry, Source::RetryV2].map(|source| source.topic(group, topic).into_owned())
+        })
+        .filter(|name| topics.get(name).is_some() && !is_shared(name))
+        .collect()
 }
 
 /// Moves retries of groups that have changed between pulls and pops. `since` is when this broker became master.

@@ -1,6 +1,7 @@
 //! The work of a master for popped messages. One thread restores the leases from the log, and copies messages whose lease
 //! has ended to the group's retry topic, or after too many attempts to its dead-letter topic (upstream `PopReviveService`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,6 +159,15 @@ impl Revival {
         let begin = offsets.query(GROUP, LEASE_TOPIC, 0).unwrap_or(min);
         let begin = begin.min(max).max(min);
         let mut reading = Reading::default();
+        // A record that is older than the first message of its queue is about messages that are
+        // gone: they have expired, or the topic was deleted and perhaps created again.
+        let mut queue_starts = HashMap::new();
+        let mut applies = |position: i64, group: &str, topic: &str, id: QueueId| {
+            queue_starts
+                .entry((id.source.topic(group, topic).into_owned(), id.id))
+                .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1).pop())
+                .is_some_and(|(start, ..)| start < position)
+        };
         let mut next = begin;
         while next < max && !self.is_stopped() {
             let units = store.query_consume_queue(LEASE_TOPIC, 0, next, UNITS);
@@ -174,7 +184,11 @@ impl Revival {
                 .flatten()
             {
                 let record = RecordView::parse(&bytes[record]);
-                let read = record.map(|record| reading.record(record.body));
+                let read = record.map(|record| {
+                    reading.record(record.body, |group, topic, id| {
+                        applies(record.physical_offset, group, topic, id)
+                    })
+                });
                 if !matches!(read, Ok(Ok(()))) {
                     tracing::warn!(
                         "a record of leases cannot be read; its messages may come twice"
@@ -220,7 +234,12 @@ impl Revival {
                     next = next.min(due);
                     break;
                 }
-                if let Err(error) = self.return_messages(&consumption, &ended) {
+                let redelivery = Redelivery {
+                    broker: &self.state,
+                    consumption: &consumption,
+                    retries_in_place: 0,
+                };
+                if let Err(error) = redelivery.run(&ended) {
                     tracing::warn!(
                         group = &*consumption.group,
                         topic = &*consumption.topic,
@@ -252,176 +271,6 @@ impl Revival {
             }
         }
         is_open
-    }
-
-    fn return_messages(&self, consumption: &Consumption, ended: &[Ended]) -> Result<(), PutError> {
-        let broker = &self.state;
-        let Consumption { group, topic, .. } = consumption;
-        let settings = broker.metadata.groups.find(group);
-        let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
-        'read: for (queue, batch, offsets) in ended {
-            let stored = queue.source.topic(group, topic);
-            for offset in offsets {
-                let place = (*queue, *batch, *offset);
-                // Without the group, nobody will ever read the copy.
-                let record = settings.as_ref().and_then(|_| {
-                    let record = record_at(broker, &stored, queue.id, *offset);
-                    record.filter(|record| RecordView::parse(record).is_ok())
-                });
-                let Some(record) = record else {
-                    gone.push(place);
-                    continue;
-                };
-                bytes += record.len();
-                found.push((place, record));
-                if bytes >= MOST_BYTES {
-                    break 'read;
-                }
-            }
-        }
-        if !gone.is_empty() {
-            let messages = gone.len();
-            tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
-            self.release(consumption, &gone)?;
-        }
-        match settings {
-            Some(settings) => self.copy(consumption, &settings, &found),
-            None => Ok(()),
-        }
-    }
-
-    fn release(
-        &self,
-        consumption: &Consumption,
-        places: &[(QueueId, BatchId, i64)],
-    ) -> Result<(), PutError> {
-        let mut writer = Writer::default();
-        for (queue, batch, offset) in places {
-            let claim = leases::Claim {
-                group: &consumption.group,
-                topic: &consumption.topic,
-                queue: *queue,
-                batch: *batch,
-                offset: *offset,
-            };
-            leases::acknowledge(&self.state, &claim, &mut writer);
-        }
-        leases::store(&self.state, &mut writer)?;
-        self.state.store.drive();
-        Ok(())
-    }
-
-    /// Appends the copies together with the end of the leases. The copies come first: if the log ends between them, the
-    /// messages are still on lease.
-    fn copy(
-        &self,
-        consumption: &Consumption,
-        settings: &SubscriptionGroupConfig,
-        found: &[((QueueId, BatchId, i64), Bytes)],
-    ) -> Result<(), PutError> {
-        if found.is_empty() {
-            return Ok(());
-        }
-        let broker = &self.state;
-        let Consumption { group, topic, .. } = consumption;
-        let records: Vec<RecordView<'_>> = found
-            .iter()
-            .filter_map(|(_, bytes)| RecordView::parse(bytes).ok())
-            .collect();
-        let lease_topic = own_topic(broker, LEASE_TOPIC)?;
-        let copies: Vec<(Arc<Topic>, Vec<u8>)> = records
-            .iter()
-            .zip(found)
-            .map(|(record, ((_, batch, _), _))| {
-                way_back(broker, settings, topic, record, batch.pop_time)
-            })
-            .collect::<Result<_, _>>()?;
-
-        let era = broker.acks.era();
-        let Some(mut book) = consumption.lock() else {
-            return Ok(());
-        };
-        // Some may have been acknowledged meanwhile.
-        let changes: Vec<Option<Change>> = found
-            .iter()
-            .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
-            .collect();
-        let mut writer = Writer::default();
-        let texts: Vec<_> = copies
-            .iter()
-            .map(|(_, properties)| String::from_utf8_lossy(properties))
-            .collect();
-        let mut messages = Vec::with_capacity(found.len() + 1);
-        for (at, change) in changes.iter().enumerate() {
-            let Some(change) = change else { continue };
-            let (record, (to, _)) = (&records[at], &copies[at]);
-            messages.push(InnerMessage {
-                reconsume_times: record.reconsume_times.saturating_add(1),
-                ..copy_of(record, to, &texts[at])
-            });
-            writer.push(group, topic, found[at].0.0, change);
-        }
-        if messages.is_empty() {
-            return Ok(());
-        }
-        messages.push(of_broker(broker, &lease_topic, writer.body()));
-        let appended = match append_inner(broker, &messages) {
-            Ok(appended) => appended,
-            Err(
-                error @ (PutError::MessageTooLarge { .. }
-                | PutError::TopicTooLong(_)
-                | PutError::PropertiesTooLong(_)),
-            ) => {
-                drop(book);
-                return self.copy_singly(consumption, settings, found, &error);
-            }
-            Err(error) => return Err(error),
-        };
-        for (((queue, _, offset), _), change) in found.iter().zip(&changes) {
-            if let (Some(change), Some(leases)) = (change, book.queues.get_mut(queue)) {
-                leases.apply(change);
-                leases.moved(*offset, appended.end);
-            }
-        }
-        drop(book);
-        broker.store.drive();
-        broker.store.request_flush();
-        if !broker.wait_written(appended.end, era) {
-            return Err(PutError::Busy("the log was not written in time"));
-        }
-        let stats = &broker.node.stats;
-        for (to, _) in &copies {
-            stats.put(to.stats(stats), 1, 0);
-        }
-        broker.held.wake_pop(topic, group);
-        Ok(())
-    }
-
-    /// One of the messages can never be copied, for example because `maxMessageSize` was lowered.
-    fn copy_singly(
-        &self,
-        consumption: &Consumption,
-        settings: &SubscriptionGroupConfig,
-        found: &[((QueueId, BatchId, i64), Bytes)],
-        error: &PutError,
-    ) -> Result<(), PutError> {
-        if let [((queue, batch, offset), _)] = found {
-            let Consumption { group, topic, .. } = consumption;
-            tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
-            let claim = leases::Claim {
-                group,
-                topic,
-                queue: *queue,
-                batch: *batch,
-                offset: *offset,
-            };
-            let mut writer = Writer::default();
-            leases::extend(&self.state, &claim, NOT_COPIED, &mut writer);
-            return leases::store(&self.state, &mut writer).map(|_| ());
-        }
-        found
-            .iter()
-            .try_for_each(|one| self.copy(consumption, settings, std::slice::from_ref(one)))
     }
 
     /// Commits offsets, forgets groups without leases, and decides from where a new master must read the leases.
@@ -510,6 +359,185 @@ impl Revival {
         }
         self.state.store.drive();
         Ok(summary)
+    }
+}
+
+/// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
+pub(super) struct Redelivery<'a> {
+    pub(super) broker: &'a State,
+    pub(super) consumption: &'a Consumption,
+    /// How often the messages were retried without leaving their queue, because it is ordered.
+    pub(super) retries_in_place: i32,
+}
+
+impl Redelivery<'_> {
+    /// Blocks until the copies are written.
+    pub(super) fn run(&self, ended: &[Ended]) -> Result<(), PutError> {
+        let broker = self.broker;
+        let Consumption { group, topic, .. } = self.consumption;
+        let settings = broker.metadata.groups.find(group);
+        let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
+        'read: for (queue, batch, offsets) in ended {
+            let stored = queue.source.topic(group, topic);
+            for offset in offsets {
+                let place = (*queue, *batch, *offset);
+                // Without the group, nobody will ever read the copy.
+                let record = settings.as_ref().and_then(|_| {
+                    let record = record_at(broker, &stored, queue.id, *offset);
+                    record.filter(|record| RecordView::parse(record).is_ok())
+                });
+                let Some(record) = record else {
+                    gone.push(place);
+                    continue;
+                };
+                bytes += record.len();
+                found.push((place, record));
+                if bytes >= MOST_BYTES {
+                    break 'read;
+                }
+            }
+        }
+        if !gone.is_empty() {
+            let messages = gone.len();
+            tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
+            self.release(&gone)?;
+        }
+        match settings {
+            Some(settings) => self.copy(&settings, &found),
+            None => Ok(()),
+        }
+    }
+
+    fn release(&self, places: &[(QueueId, BatchId, i64)]) -> Result<(), PutError> {
+        let mut writer = Writer::default();
+        for (queue, batch, offset) in places {
+            let claim = leases::Claim {
+                group: &self.consumption.group,
+                topic: &self.consumption.topic,
+                queue: *queue,
+                batch: *batch,
+                offset: *offset,
+            };
+            leases::acknowledge(self.broker, &claim, &mut writer);
+        }
+        leases::store(self.broker, &mut writer)?;
+        self.broker.store.drive();
+        Ok(())
+    }
+
+    /// Appends the copies together with the end of the leases. The copies come first: if the log ends between them, the
+    /// messages are still on lease.
+    fn copy(
+        &self,
+        settings: &SubscriptionGroupConfig,
+        found: &[((QueueId, BatchId, i64), Bytes)],
+    ) -> Result<(), PutError> {
+        if found.is_empty() {
+            return Ok(());
+        }
+        let broker = self.broker;
+        let Consumption { group, topic, .. } = self.consumption;
+        let records: Vec<RecordView<'_>> = found
+            .iter()
+            .filter_map(|(_, bytes)| RecordView::parse(bytes).ok())
+            .map(|record| RecordView {
+                reconsume_times: record.reconsume_times.max(self.retries_in_place),
+                ..record
+            })
+            .collect();
+        let lease_topic = own_topic(broker, LEASE_TOPIC)?;
+        let copies: Vec<(Arc<Topic>, Vec<u8>)> = records
+            .iter()
+            .zip(found)
+            .map(|(record, ((_, batch, _), _))| {
+                way_back(broker, settings, topic, record, batch.pop_time)
+            })
+            .collect::<Result<_, _>>()?;
+
+        let era = broker.acks.era();
+        let Some(mut book) = self.consumption.lock() else {
+            return Ok(());
+        };
+        // Some may have been acknowledged meanwhile.
+        let changes: Vec<Option<Change>> = found
+            .iter()
+            .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
+            .collect();
+        let mut writer = Writer::default();
+        let texts: Vec<_> = copies
+            .iter()
+            .map(|(_, properties)| String::from_utf8_lossy(properties))
+            .collect();
+        let mut messages = Vec::with_capacity(found.len() + 1);
+        for (at, change) in changes.iter().enumerate() {
+            let Some(change) = change else { continue };
+            let (record, (to, _)) = (&records[at], &copies[at]);
+            messages.push(InnerMessage {
+                reconsume_times: record.reconsume_times.saturating_add(1),
+                ..copy_of(record, to, &texts[at])
+            });
+            writer.push(group, topic, found[at].0.0, change);
+        }
+        if messages.is_empty() {
+            return Ok(());
+        }
+        messages.push(of_broker(broker, &lease_topic, writer.body()));
+        let appended = match append_inner(broker, &messages) {
+            Ok(appended) => appended,
+            Err(
+                error @ (PutError::MessageTooLarge { .. }
+                | PutError::TopicTooLong(_)
+                | PutError::PropertiesTooLong(_)),
+            ) => {
+                drop(book);
+                return self.copy_singly(settings, found, &error);
+            }
+            Err(error) => return Err(error),
+        };
+        for (((queue, _, offset), _), change) in found.iter().zip(&changes) {
+            if let (Some(change), Some(leases)) = (change, book.queues.get_mut(queue)) {
+                leases.apply(change);
+                leases.moved(*offset, appended.end);
+            }
+        }
+        drop(book);
+        broker.store.drive();
+        broker.store.request_flush();
+        if !broker.wait_written(appended.end, era) {
+            return Err(PutError::Busy("the log was not written in time"));
+        }
+        let stats = &broker.node.stats;
+        for (to, _) in &copies {
+            stats.put(to.stats(stats), 1, 0);
+        }
+        broker.held.wake_pop(topic, group);
+        Ok(())
+    }
+
+    /// One of the messages can never be copied, for example because `maxMessageSize` was lowered.
+    fn copy_singly(
+        &self,
+        settings: &SubscriptionGroupConfig,
+        found: &[((QueueId, BatchId, i64), Bytes)],
+        error: &PutError,
+    ) -> Result<(), PutError> {
+        if let [((queue, batch, offset), _)] = found {
+            let Consumption { group, topic, .. } = self.consumption;
+            tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
+            let claim = leases::Claim {
+                group,
+                topic,
+                queue: *queue,
+                batch: *batch,
+                offset: *offset,
+            };
+            let mut writer = Writer::default();
+            leases::extend(self.broker, &claim, NOT_COPIED, &mut writer);
+            return leases::store(self.broker, &mut writer).map(|_| ());
+        }
+        found
+            .iter()
+            .try_for_each(|one| self.copy(settings, std::slice::from_ref(one)))
     }
 }
 

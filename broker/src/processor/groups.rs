@@ -7,6 +7,7 @@ use remoting::protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, page};
 use crate::State;
+use crate::messaging::leases;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
 use crate::subscription::validate_group;
 
@@ -114,6 +115,9 @@ pub(crate) fn update_and_get_group_forbidden(
 pub(crate) fn delete_subscription_group(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
+    if offsets {
+        leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
+    }
     broker.metadata.groups.delete(name, offsets)?;
     if !broker.metadata.agreement.is_shared() {
         broker.forget_group(name, offsets);

@@ -155,7 +155,8 @@ fn check(
     let expression = header.exp.as_deref().filter(|text| !text.is_empty());
     if let Some(expression) = expression {
         let kind = header.exp_type.as_deref().unwrap_or_default();
-        job.filter = subscription::of_request(broker, config, kind, Some(expression))?;
+        job.filter =
+            subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
     }
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0).max(1);
     job.invisible_ms = header.invisible_time;

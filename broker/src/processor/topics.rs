@@ -10,6 +10,7 @@ use remoting::protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, ok_keyed, page};
 use crate::State;
+use crate::messaging::retries::pop_retry_topics;
 use crate::role::Role;
 use crate::topic::{validate_config, validate_name};
 
@@ -90,14 +91,22 @@ pub(crate) fn delete_topic(broker: &Arc<State>, request: &RemotingCommand) -> An
     check_topic_name(broker, name)?;
     let agreement = &broker.metadata.agreement;
     let now = agreement.now();
-    broker.metadata.topics.delete(name)?;
+    // The topic comes last, so that a repeated request finds what is left of its retry topics.
+    for topic in pop_retry_topics(broker, name)
+        .iter()
+        .map(String::as_str)
+        .chain([name])
+    {
+        broker.metadata.topics.delete(topic)?;
+        if !agreement.is_shared() {
+            broker
+                .forget_topic(topic)
+                .map_err(|error| Refused::system_error(error.to_string()))?;
+        }
+    }
     if agreement.is_shared() {
         // Each member of the group deletes the topic's queues and offsets when the deletion is committed.
         broker.pools.blocking.wait(agreement.agreed(now))?;
-    } else {
-        broker
-            .forget_topic(name)
-            .map_err(|error| Refused::system_error(error.to_string()))?;
     }
     tracing::info!(topic = name, "deleted the topic");
     ok()

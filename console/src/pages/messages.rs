@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use remoting::admin::{Admin, Error, Message, Unreadable};
+use remoting::admin::{Admin, Error, Message};
 use remoting::protocol::body::MessageQueue;
+use remoting::protocol::compression::DecompressError;
 use remoting::protocol::message::property;
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -66,8 +67,10 @@ pub(crate) fn body(message: &Message, wanted: &str, most: usize) -> Body {
                 form: "unreadable",
                 binary: true,
                 text: match why {
-                    Unreadable::Damaged => "The compressed body is damaged.",
-                    Unreadable::Compression => "The compression of this body is not supported.",
+                    DecompressError::Damaged => "The compressed body is damaged.",
+                    DecompressError::UnknownType => {
+                        "The compression of this body is not supported."
+                    }
                 }
                 .to_owned(),
                 ..base

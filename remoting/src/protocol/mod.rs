@@ -2,6 +2,7 @@
 
 pub mod body;
 pub mod command;
+pub mod compression;
 pub mod ext;
 pub mod frame;
 pub mod header;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use remoting::protocol::message::java_string_hash;
+use remoting::protocol::message::{find_property, java_string_hash, property};
 use smallvec::SmallVec;
 
 use crate::sql92::{Expression, SyntaxError};
@@ -23,6 +23,8 @@ pub enum Filter {
     All,
     /// Those whose tag has one of these hashes, sign-extended.
     Tags(SmallVec<[i64; USUAL_TAGS]>),
+    /// Those with exactly one of these tags.
+    ExactTags(Arc<TagSet>),
     /// Those whose properties meet an SQL92 expression.
     Sql(Arc<Expression>),
 }
@@ -34,13 +36,20 @@ impl Filter {
         if expression.is_empty() || expression == SUBSCRIBE_ALL {
             return Some(Self::All);
         }
-        let hashes: SmallVec<_> = expression
-            .split("||")
-            .map(str::trim)
-            .filter(|t| !t.is_empty())
+        let hashes: SmallVec<_> = tag_names(expression)
             .map(|t| java_string_hash(t).into())
             .collect();
         (!hashes.is_empty()).then_some(Self::Tags(hashes))
+    }
+
+    /// Makes a filter by tags compare their names, too. `expression` is the text it was made from.
+    /// Clients that pull do this themselves, but gRPC clients leave it to the server.
+    pub fn exact(self, expression: &str) -> Self {
+        let Self::Tags(hashes) = self else {
+            return self;
+        };
+        let names = tag_names(expression).map(Box::from).collect();
+        Self::ExactTags(Arc::new(TagSet { hashes, names }))
     }
 
     /// The same for the store.
@@ -48,8 +57,30 @@ impl Filter {
         match self {
             Self::All => store::Filter::All,
             Self::Tags(hashes) => store::Filter::Tags(hashes),
+            Self::ExactTags(tags) => store::Filter::ExactTags(&tags.hashes, &**tags),
             Self::Sql(expression) => store::Filter::Properties(&**expression),
         }
+    }
+}
+
+fn tag_names(expression: &str) -> impl Iterator<Item = &str> {
+    expression
+        .split("||")
+        .map(str::trim)
+        .filter(|tag| !tag.is_empty())
+}
+
+/// The tags of a subscription.
+#[derive(Debug)]
+pub struct TagSet {
+    hashes: SmallVec<[i64; USUAL_TAGS]>,
+    names: Vec<Box<str>>,
+}
+
+impl store::PropertyFilter for TagSet {
+    fn matches(&self, properties: &[u8]) -> bool {
+        find_property(properties, property::TAGS)
+            .is_some_and(|tag| self.names.iter().any(|name| name.as_bytes() == tag))
     }
 }
 

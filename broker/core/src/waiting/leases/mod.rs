@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
-use self::queue::Queue;
+use self::queue::{Change, Queue};
 use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
 
 /// Where a popped message is stored.
@@ -108,11 +108,23 @@ impl Consumption {
 pub struct Reading(HashMap<(Box<str>, Box<str>), BTreeMap<QueueId, Queue>>);
 
 impl Reading {
-    /// Adds the content of a record. Call this in the order of the log.
-    pub fn record(&mut self, body: &[u8]) -> Result<(), record::Malformed> {
+    /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
+    /// Call this in the order of the log.
+    pub fn record(
+        &mut self,
+        body: &[u8],
+        mut applies: impl FnMut(&str, &str, QueueId) -> bool,
+    ) -> Result<(), record::Malformed> {
         record::read(body, |group, topic, queue, change| {
+            if !applies(group, topic, queue) {
+                return;
+            }
             let queues = self.0.entry((group.into(), topic.into())).or_default();
-            queues.entry(queue).or_default().apply(&change);
+            if change == Change::CLEARED {
+                queues.remove(&queue);
+            } else {
+                queues.entry(queue).or_default().apply(&change);
+            }
         })
     }
 
@@ -205,6 +217,18 @@ impl Leases {
                     table.remove(&consumption.group);
                 }
             }
+        }
+    }
+
+    /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
+    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, QueueId) -> bool) {
+        // Leases that are being read may include these queues, so they are read again.
+        *self.era.lock() += 1;
+        for consumption in self.all() {
+            let Consumption { group, topic, book } = &*consumption;
+            book.lock()
+                .queues
+                .retain(|id, _| !is_deleted(group, topic, *id));
         }
     }
 

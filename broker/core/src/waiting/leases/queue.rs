@@ -118,6 +118,11 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// Leaves a queue as if nobody had popped from it.
+    pub const CLEARED: Self = Self::Restarted { next: 0 };
+}
+
 /// What an ordered queue has for a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
@@ -308,6 +313,26 @@ impl Queue {
         messages.sort_unstable();
         messages.truncate(MAX_BATCH);
         Turn::Again(messages)
+    }
+
+    /// Messages of an ordered queue whose last attempt has ended, by batch: they were handed out
+    /// again `max_retries` times.
+    pub fn exhausted(
+        &self,
+        now: i64,
+        max_retries: i32,
+    ) -> impl Iterator<Item = (BatchId, Vec<i64>)> {
+        self.batches
+            .iter()
+            .filter(move |(_, batch)| batch.until <= now)
+            .filter_map(move |(id, batch)| {
+                let offsets: Vec<i64> = batch
+                    .messages(id.start)
+                    .filter(|(bit, _)| i32::from(batch.repeats(*bit)) >= max_retries)
+                    .map(|(_, offset)| offset)
+                    .collect();
+                (!offsets.is_empty()).then_some((*id, offsets))
+            })
     }
 
     /// Messages whose lease has ended, until about `most` are found.

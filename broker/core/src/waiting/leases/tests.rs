@@ -465,7 +465,7 @@ impl World {
         let mut reading = Reading::default();
         for item in &self.log[self.begin..] {
             if let Item::Leases(body) = item {
-                reading.record(body).unwrap();
+                reading.record(body, |_, _, _| true).unwrap();
             }
         }
         for (_, _, id, queue) in reading.queues() {

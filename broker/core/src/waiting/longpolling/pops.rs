@@ -3,7 +3,7 @@
 //! Unlike a pull, a waiting pop has no offset. It is only told to try again, and it registers before it tries, so that
 //! no message is missed. Each message wakes one consumer of each group.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -87,7 +87,7 @@ impl Table {
         &mut self,
         topic: &str,
         group: &str,
-        is_for: impl Fn(&Wanted) -> bool,
+        mut is_for: impl FnMut(&Wanted) -> bool,
     ) -> Option<()> {
         let of_group = self.topics.get(topic)?.get(group)?;
         let first = of_group.values().find(|waiting| is_for(&waiting.wanted))?;
@@ -174,10 +174,18 @@ impl PullRequestHoldService {
         of_group.map_or(0, |all| all.values().filter(is_for).count())
     }
 
-    /// Wakes one consumer of the group, because it may find something now.
+    /// Wakes a consumer of the group for each queue, because it may find something now. One that
+    /// accepts any queue is enough for all.
     pub fn wake_pop(&self, topic: &str, group: &str) {
-        let woken = self.pops.0.lock().wake_first(topic, group, |_| true);
-        self.woke(woken.iter().count());
+        let mut table = self.pops.0.lock();
+        let mut queues = BTreeSet::new();
+        while !queues.contains(&None)
+            && table
+                .wake_first(topic, group, |wanted| queues.insert(wanted.queue_id))
+                .is_some()
+        {}
+        drop(table);
+        self.woke(queues.len());
     }
 
     /// Wakes all consumers of a closed connection, so that they end.
