@@ -5,15 +5,17 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Parser;
-use remoting::start_line;
+use remoting::start_line::{self, StartLine};
+use remoting::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 
 use crate::broker::Broker;
 use crate::config::{
     self, BrokerConfig, KEYS, NOT_APPLICABLE, REFUSED, Settings, Source, TUNING, Warning,
 };
 use crate::messaging::turn;
+use crate::proxy_config::ProxyConfig;
 
 /// Exit code for wrong options.
 const WRONG_USE: u8 = 2;
@@ -54,11 +56,14 @@ pub fn version() -> &'static str {
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = start_line::read(args, |name| std::env::var(name).ok());
+    let line = match start_line::read(args, |name| std::env::var(name).ok()) {
+        Ok(line) => line,
+        Err(error) => return failed(&error.into()),
+    };
     for warning in &line.warnings {
         eprintln!("warning: {warning}");
     }
-    let options = match Options::try_parse_from(line.args) {
+    let options = match Options::try_parse_from(&line.args) {
         Ok(options) => options,
         Err(error) => {
             let _ = error.print();
@@ -74,13 +79,15 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     init_logging();
-    match run(&options, line.namesrv_addr, line.tls) {
+    match run(options, &line) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("mqbroker: {error:#}");
-            ExitCode::FAILURE
-        }
+        Err(error) => failed(&error),
     }
+}
+
+fn failed(error: &anyhow::Error) -> ExitCode {
+    eprintln!("mqbroker: {error:#}");
+    ExitCode::FAILURE
 }
 
 fn init_logging() {
@@ -97,14 +104,16 @@ fn init_logging() {
         .try_init();
 }
 
-/// Loads the configuration: defaults < file < environment < flags. `property` has the name servers of an option for the
-/// JVM.
+/// Loads the configuration: defaults < file < environment < flags.
 fn load(
     options: &Options,
-    property: Option<String>,
+    properties: &SystemProperties,
 ) -> Result<(BrokerConfig, String, Vec<Warning>), config::Error> {
-    let mut config = BrokerConfig::default();
-    if let Some(address) = property.or_else(|| std::env::var("NAMESRV_ADDR").ok()) {
+    let mut config = BrokerConfig {
+        store_path_root_dir: config::default_store_path(properties.variable("HOME")),
+        ..BrokerConfig::default()
+    };
+    if let Some(address) = properties.variable("NAMESRV_ADDR") {
         config.set(
             Source::Environment("NAMESRV_ADDR".to_owned()),
             "namesrvAddr",
@@ -119,6 +128,18 @@ fn load(
         })?;
         hash = remoting::properties::config_hash(&bytes);
         warnings = config.apply_file(path, &bytes)?;
+    }
+    for (name, key) in DISK_RATIOS {
+        if let Some(fraction) = properties.get(name) {
+            let percent = fraction
+                .parse()
+                .map(|value: f64| format!("{:.0}", value * 100.0));
+            config.set(
+                Source::Flag(name),
+                key,
+                percent.as_deref().unwrap_or(fraction),
+            )?;
+        }
     }
     config.apply_environment(|name| std::env::var(name).ok())?;
     if let Some(addresses) = &options.namesrv {
@@ -149,13 +170,33 @@ fn located(error: config::Error, options: &Options) -> anyhow::Error {
     }
 }
 
-fn run(
-    options: &Options,
-    property: Option<String>,
-    tls: Vec<(String, String)>,
-) -> anyhow::Result<()> {
+/// Fails if the broker would need a system property that cannot take effect.
+fn check_properties(properties: &SystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
+    ensure!(
+        properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
+        "-D{NAMESRV_DOMAIN} is not supported: set namesrvAddr"
+    );
+    let reads_accounts = config.acl_enable || config.migrate_auth_from_v1_enabled;
+    for (name, default) in ACL_PATHS {
+        ensure!(
+            !reads_accounts
+                || properties
+                    .get(name)
+                    .is_none_or(|path| path.trim_matches('/') == default),
+            "-D{name} is not supported: remove it, and set aclConfigPath to the directory that has plain_acl.yml"
+        );
+    }
+    Ok(())
+}
+
+fn run(mut options: Options, line: &StartLine) -> anyhow::Result<()> {
+    let proxy = ProxyConfig::load(line)?;
+    options.config = options.config.or_else(|| proxy.broker_config.clone());
+    let options = &options;
     let (config, hash, warnings) =
-        load(options, property).map_err(|error| located(error, options))?;
+        load(options, &line.properties).map_err(|error| located(error, options))?;
+    check_properties(&line.properties, &config)?;
+    proxy.check(&config)?;
     for warning in warnings {
         if options.strict {
             return Err(config::Error::Unknown(warning).into());
@@ -173,7 +214,8 @@ fn run(
         return Ok(());
     }
     settings.config_hash = hash;
-    settings.tls_options = tls;
+    settings.tls_options = line.properties.tls();
+    settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
     settings.config_path.clone_from(&options.config);
     settings.http_port_by_default = written("httpPort", options).is_none();
     let workers = usize::try_from(settings.raw.worker_threads).unwrap_or(0);

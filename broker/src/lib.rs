@@ -10,6 +10,7 @@ pub mod http;
 mod refused;
 
 pub mod processor;
+mod proxy_config;
 
 pub mod messaging;
 

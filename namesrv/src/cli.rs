@@ -37,7 +37,10 @@ struct Args {
 
 /// `args` with the program's name first. Exit code: 0 done, 1 failed, 2 wrong use.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = start_line::read(args, |name| std::env::var(name).ok());
+    let line = match start_line::read(args, |name| std::env::var(name).ok()) {
+        Ok(line) => line,
+        Err(e) => return failed(&e),
+    };
     for warning in &line.warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
@@ -52,15 +55,16 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         print!("{}", NamesrvConfig::key_table());
         return ExitCode::SUCCESS;
     }
-    let (mut config, warnings) =
-        match NamesrvConfig::load(args.config_file.as_deref(), |name| std::env::var(name).ok()) {
-            Ok(loaded) => loaded,
-            Err(e) => return failed(&e),
-        };
+    let (mut config, warnings) = match NamesrvConfig::load(args.config_file.as_deref(), |name| {
+        line.properties.variable(name)
+    }) {
+        Ok(loaded) => loaded,
+        Err(e) => return failed(&e),
+    };
     for warning in &warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
-    config.tls_options = line.tls;
+    config.tls_options = line.properties.tls();
     if args.print_config {
         print!("{}", config.to_properties());
         return ExitCode::SUCCESS;

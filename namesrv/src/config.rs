@@ -203,10 +203,10 @@ namesrv_config! {
     /// File with the settings of TLS under the original's names (`tls.server.mode` and others). Default: `/etc/rocketmq/tls.properties` if it exists.
     tls_config_file: String = String::new(), "tlsConfigFile";
     /// File of the KV tables. Default: `~/namesrv/kvConfig.json`.
-    kv_config_path: PathBuf = home().join("namesrv/kvConfig.json"), "kvConfigPath";
+    kv_config_path: PathBuf = home().join(KV_CONFIG), "kvConfigPath";
     /// File to which request 318 writes its changes when the name server was started without `-c`. Default:
     /// `~/namesrv/namesrv.properties`.
-    config_store_path: PathBuf = home().join("namesrv/namesrv.properties"), "configStorePath";
+    config_store_path: PathBuf = home().join(CONFIG_STORE), "configStorePath";
     /// More keys that request 318 must not change, separated by `;`. Default: none.
     config_black_list: String = String::new(), "configBlackList";
     /// Include `orderTopicConf` in routes. Default: false.
@@ -236,6 +236,10 @@ namesrv_config! {
     /// Limit of open connections; further ones are closed at once. Default: 16384.
     max_connections: u64 = 16_384, "maxConnections";
 }
+
+/// Default paths below the home directory.
+const KV_CONFIG: &str = "namesrv/kvConfig.json";
+const CONFIG_STORE: &str = "namesrv/namesrv.properties";
 
 fn home() -> PathBuf {
     std::env::var_os("HOME").map_or_else(|| PathBuf::from("."), PathBuf::from)
@@ -283,6 +287,10 @@ impl NamesrvConfig {
         let mut config = Self::default();
         let mut warnings = Vec::new();
         let mut http_port_is_written = false;
+        if let Some(home) = environment("HOME").map(PathBuf::from) {
+            config.kv_config_path = home.join(KV_CONFIG);
+            config.config_store_path = home.join(CONFIG_STORE);
+        }
         if let Some(home) = environment("ROCKETMQ_HOME") {
             config.rocketmq_home = home;
         }

@@ -21,6 +21,7 @@ pub mod server;
 pub mod signature;
 pub mod stamp;
 pub mod start_line;
+pub mod system_properties;
 pub mod tls;
 pub mod within;
 

@@ -6,6 +6,9 @@
 //! option is still an error, because it may be a misspelled `-c`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
+
+use crate::system_properties::{self, SystemProperties};
 
 /// The arguments for the program's own options, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -14,10 +17,12 @@ pub struct StartLine {
     pub args: Vec<OsString>,
     /// A sentence for each argument without effect.
     pub warnings: Vec<String>,
-    /// The value of `-Drocketmq.namesrv.addr=…`, which has the same meaning as NAMESRV_ADDR.
-    pub namesrv_addr: Option<String>,
-    /// The options `-Dtls.…=…`, see [`crate::tls::Settings::read`].
-    pub tls: Vec<(String, String)>,
+    /// The `-D` options of the environment and of the command line, which wins.
+    pub properties: SystemProperties,
+    /// Whether upstream would run its proxy.
+    pub has_proxy: bool,
+    /// The file of that proxy, if an option names one.
+    pub proxy_config: Option<PathBuf>,
 }
 
 /// Options that are followed by a value.
@@ -42,11 +47,20 @@ const OF_A_JVM_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 const NO_PROXY: &str = "the proxy is not served: clients with the gRPC protocol (port 8081) cannot connect, those with the remoting protocol can";
 
 /// Splits the arguments of a command line, beginning with the program's name. `variable` reads the environment.
+///
+/// # Errors
+///
+/// There are JVM options that cannot be read.
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
     variable: impl Fn(&str) -> Option<String>,
-) -> StartLine {
-    let mut line = StartLine::default();
+) -> Result<StartLine, system_properties::Error> {
+    let (properties, warnings) = SystemProperties::from_environment(&variable)?;
+    let mut line = StartLine {
+        properties,
+        warnings,
+        ..StartLine::default()
+    };
     let mut words = words.into_iter();
     line.args.extend(words.next());
     let mut words = words.map(with_two_dashes).flat_map(split).peekable();
@@ -63,19 +77,18 @@ pub fn read(
             line.args.push(word);
             line.args.extend(words.next().map(unquoted));
         } else if text == "--enable-proxy" {
+            line.has_proxy = true;
             line.warnings.push(format!("{text}: {NO_PROXY}"));
         } else if is(OF_THE_PROXY) {
             let value = words.next().unwrap_or_default();
+            line.has_proxy = true;
+            if is(&["-pc", "--proxyConfigPath"]) {
+                line.proxy_config = Some(path(value.clone(), &variable).into());
+            }
             let value = value.to_string_lossy();
             line.warnings.push(format!("{text} {value}: {NO_PROXY}"));
-        } else if let Some(addresses) = text.strip_prefix("-Drocketmq.namesrv.addr=") {
-            line.namesrv_addr = Some(addresses.to_owned());
-        } else if let Some((key, value)) = text
-            .strip_prefix("-D")
-            .filter(|option| option.starts_with("tls."))
-            .and_then(|option| option.split_once('='))
-        {
-            line.tls.push((key.to_owned(), value.to_owned()));
+        } else if line.properties.add(&text)? {
+            continue;
         } else if begins(OF_A_JVM) || is(OF_A_JVM_ALONE) || is(OF_A_JVM_WITH_VALUE) {
             if is(OF_A_JVM_WITH_VALUE) {
                 words.next();
@@ -95,7 +108,7 @@ pub fn read(
                 .push(format!("{text} is not an option and has no effect"));
         }
     }
-    line
+    Ok(line)
 }
 
 fn is_key(text: &str) -> bool {
@@ -187,10 +200,15 @@ mod tests {
                 "ROCKETMQ_HOME" => Some("/opt/rocketmq".to_owned()),
                 _ => None,
             },
-        );
+        )
+        .unwrap();
         let args = line.args[1..].iter();
         let args = args.map(|a| a.to_str().unwrap().to_owned()).collect();
-        (args, line.warnings, line.namesrv_addr)
+        (
+            args,
+            line.warnings,
+            line.properties.variable("NAMESRV_ADDR"),
+        )
     }
 
     #[test]
@@ -258,9 +276,12 @@ mod tests {
         let (_, _, namesrv) = read_words(&["-Drocketmq.namesrv.addr=a:9876"]);
         assert_eq!(namesrv.as_deref(), Some("a:9876"));
         let words = ["mqbroker", "-Dtls.server.mode=enforcing", "-Dother=1"].map(OsString::from);
-        let line = read(words, |_| None);
+        let line = read(words, |_| None).unwrap();
         let mode = ("tls.server.mode".to_owned(), "enforcing".to_owned());
-        assert_eq!((line.tls, line.warnings.len()), (vec![mode], 1));
+        assert_eq!(
+            (line.properties.tls(), line.warnings.len()),
+            (vec![mode], 1)
+        );
     }
 
     #[test]

@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use remoting::system_properties::SystemProperties;
 use remoting::{ClientConfig, Tls, tls};
 
 use crate::admin;
@@ -98,7 +99,9 @@ impl Global {
 
     /// What the options say: over TLS or not, and as which user.
     fn client(&self) -> anyhow::Result<ClientConfig> {
-        let mut options = Vec::new();
+        // Upstream's `mqadmin` gets its settings for TLS from these variables.
+        let (properties, _) = SystemProperties::from_environment(|name| std::env::var(name).ok())?;
+        let mut options = properties.tls();
         let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
         if self.tls || self.tls_folder.is_some() {
             set("tls.enable", "true");

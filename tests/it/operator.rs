@@ -317,7 +317,10 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let here = folder.path().to_str().unwrap();
     let arguments = arguments.map(|text| text.replace("/etc/rocketmq-tls", here).into());
     let program = std::iter::once("mqbroker".into());
-    let options = remoting::start_line::read(program.chain(arguments), |_| None).tls;
+    let options = remoting::start_line::read(program.chain(arguments), |_| None)
+        .unwrap()
+        .properties
+        .tls();
     assert!(options.len() > 5, "{options:?}");
 
     let name_server = NameServer::start(NamesrvConfig {
@@ -359,7 +362,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let address = name_server.address().to_string();
     let answer = admin.client().invoke(&address, request, PATIENCE);
     let remark = answer.await.unwrap().remark.unwrap_or_default();
-    assert!(remark.contains("needs a certificate"), "{remark}");
+    assert!(remark.contains("needs a client certificate"), "{remark}");
     slave.shutdown().await;
     master.shutdown().await;
     name_server.shutdown().await;

@@ -27,6 +27,30 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
+/// A provider with only the cipher suites that `tls.protocols` and `tls.ciphers` permit.
+fn restricted_provider(settings: &Settings) -> Result<Arc<CryptoProvider>, Error> {
+    let permits =
+        |list: &[String], name: &str| list.is_empty() || list.iter().any(|item| item == name);
+    let mut provider = ring::default_provider();
+    let mut supported = Vec::new();
+    provider.cipher_suites.retain(|suite| {
+        let version = suite.tls13().map_or("TLSv1.2", |_| "TLSv1.3");
+        let name = suite
+            .suite()
+            .as_str()
+            .unwrap_or_default()
+            .replace("TLS13_", "TLS_");
+        let is_permitted =
+            permits(&settings.protocols, version) && permits(&settings.ciphers, &name);
+        supported.push(name);
+        is_permitted
+    });
+    if provider.cipher_suites.is_empty() {
+        return Err(Error::NoCipherSuite(supported.join(", ")));
+    }
+    Ok(Arc::new(provider))
+}
+
 pub(super) fn server(settings: &Settings) -> Result<Loaded<ServerConfig>, Error> {
     match settings.client_auth {
         // Other servers are known by their certificates on this port, too.
@@ -51,7 +75,7 @@ fn server_for(
     client_auth: ClientAuth,
     verifies: bool,
 ) -> Result<Loaded<ServerConfig>, Error> {
-    let provider = provider();
+    let provider = restricted_provider(settings)?;
     let identity = match settings.test_mode {
         true => own_certificate(&provider)?,
         false => identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(Error::Missing(
@@ -108,7 +132,7 @@ pub(super) fn client(settings: &Settings) -> Result<Loaded<ClientConfig>, Error>
         }
         false => None,
     };
-    client_with(identity, trust)
+    client_with(restricted_provider(settings)?, identity, trust)
 }
 
 /// The same without files: the texts are in PEM format.
@@ -124,14 +148,14 @@ pub(super) fn client_of(texts: &Pem) -> Result<Loaded<ClientConfig>, Error> {
         }
         None => None,
     };
-    client_with(Some(identity), trust)
+    client_with(provider(), Some(identity), trust)
 }
 
 fn client_with(
+    provider: Arc<CryptoProvider>,
     identity: Option<CertifiedKey>,
     trust: Option<(Arc<RootCertStore>, &Path)>,
 ) -> Result<Loaded<ClientConfig>, Error> {
-    let provider = provider();
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Some((roots, path)) => {
             let verifier =

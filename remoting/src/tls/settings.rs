@@ -10,9 +10,17 @@ const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
 /// The option that names another one.
 const FILE_KEY: &str = "tls.config.file";
 
-/// Keys that the original has and that have no effect here.
-const WITHOUT_EFFECT: [&str; 2] = ["tls.ciphers", "tls.protocols"];
-const KEYS: [&str; 16] = [
+/// Checks that no option turns off if the file has them. In upstream the file wins for these keys
+/// (`TlsHelper.extractTlsConfigFromFile`).
+const CHECKS: [(&str, &str); 4] = [
+    ("tls.test.mode.enable", "false"),
+    ("tls.server.need.client.auth", "require"),
+    ("tls.server.authClient", "true"),
+    ("tls.client.authServer", "true"),
+];
+const KEYS: [&str; 18] = [
+    "tls.ciphers",
+    "tls.protocols",
     "tls.server.mode",
     "tls.enable",
     "tls.test.mode.enable",
@@ -85,6 +93,10 @@ pub struct Settings {
     /// Whether other servers need a certificate, even if clients need none: slaves, members of a group, and brokers that
     /// register with a name server (RocketCluster's own key).
     pub peer_auth: bool,
+    /// The permitted versions, such as `TLSv1.3`. Empty for both 1.2 and 1.3.
+    pub protocols: Vec<String>,
+    /// The permitted cipher suites by their IANA names. Empty for all that rustls has.
+    pub ciphers: Vec<String>,
     pub server: Files,
     pub client: Files,
 }
@@ -113,6 +125,10 @@ pub enum Error {
     },
     #[error("{0} is not set, but {1} needs it")]
     Missing(&'static str, &'static str),
+    #[error(
+        "tls.protocols and tls.ciphers leave no cipher suite: TLSv1.2 and TLSv1.3 are supported, with {0}"
+    )]
+    NoCipherSuite(String),
     /// The key has a password. Neither the password nor the key is kept.
     #[error(
         "{path} is encrypted, and the server reads only plain keys. This command decrypts it: openssl pkcs8 -provider legacy -provider default -in {path} -out plain.key (OpenSSL 1.1: without the two -provider options). Then set {key}=plain.key, and let only the server's user read that file"
@@ -150,14 +166,24 @@ impl Written {
         }
     }
 
+    fn list(&self) -> Vec<String> {
+        self.value
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect()
+    }
+
     fn path(&self) -> Option<PathBuf> {
         (!self.value.is_empty()).then(|| PathBuf::from(&self.value))
     }
 }
 
 impl Settings {
-    /// Reads the file, then `options` (from the command line), which win. Without a file, upstream's default file is
-    /// read if it exists. Also returns warnings for the user.
+    /// Reads the file, then `options` (system properties). They win, but turn off no check of the
+    /// file. Without a file, upstream's default file is read if it exists.
+    /// Also returns warnings for the user.
     pub fn read(
         file: Option<&Path>,
         options: &[(String, String)],
@@ -189,10 +215,21 @@ impl Settings {
                 from: format!("{}:{}", path.display(), property.line),
             })
             .collect();
-        written.extend(options.iter().map(|(key, value)| Written {
+        let checks: Vec<&str> = CHECKS
+            .iter()
+            .filter(|(key, on)| {
+                written
+                    .iter()
+                    .rfind(|line| line.key == *key)
+                    .is_some_and(|line| line.value.eq_ignore_ascii_case(on))
+            })
+            .map(|(key, _)| *key)
+            .collect();
+        let options = options.iter().filter(|(key, _)| !checks.contains(&&**key));
+        written.extend(options.map(|(key, value)| Written {
             key: key.clone(),
             value: value.trim().to_owned(),
-            from: "command line".to_owned(),
+            from: "option -D".to_owned(),
         }));
         Self::of(&written)
     }
@@ -231,10 +268,8 @@ impl Settings {
                 "tls.client.trustCertPath" => settings.client.trust = value.path(),
                 "tls.client.authServer" => settings.client.verifies = value.truth()?,
                 FILE_KEY | "tls.server.keyPassword" | "tls.client.keyPassword" => {}
-                key if WITHOUT_EFFECT.contains(&key) => warnings.push(format!(
-                    "{}: {key} has no effect: TLS 1.2 and 1.3 are served with their secure ciphers",
-                    value.from
-                )),
+                "tls.protocols" => settings.protocols = value.list(),
+                "tls.ciphers" => settings.ciphers = value.list(),
                 key => warnings.push(match properties::nearest(key, KEYS) {
                     Some(near) => format!(
                         "{}: {key}: unknown key, ignored; did you mean {near}?",
@@ -243,6 +278,12 @@ impl Settings {
                     None => format!("{}: {key}: unknown key, ignored", value.from),
                 }),
             }
+        }
+        if settings.peer_auth && settings.mode == Mode::Disabled {
+            return Err(Error::Missing(
+                "tls.server.mode=permissive or enforcing",
+                "tls.server.authPeers=true",
+            ));
         }
         // As upstream's `BrokerStartup`.
         settings.connect = connect.unwrap_or(settings.mode == Mode::Enforcing);
@@ -328,11 +369,25 @@ mod tests {
         let error = read("", &[("tls.server.mode", "on")]).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "command line: tls.server.mode=on: expected disabled, permissive or enforcing"
+            "option -D: tls.server.mode=on: expected disabled, permissive or enforcing"
         );
         let (_, warnings) = read("tls.server.certPaht=x\n", &[]).unwrap();
         assert!(warnings[0].ends_with("did you mean tls.server.certPath?"));
         let missing = Settings::read(Some(Path::new("/nowhere/tls.properties")), &[]);
         assert!(matches!(missing, Err(Error::Read { .. })));
+    }
+
+    #[test]
+    fn a_check_that_is_asked_for_takes_effect_or_is_an_error() {
+        for (in_file, option) in [("true", "false"), ("false", "true")] {
+            let file = format!("tls.server.authClient={in_file}");
+            let (settings, _) = read(&file, &[("tls.server.authClient", option)]).unwrap();
+            assert!(settings.server.verifies, "{file}");
+        }
+        let without_tls = read(
+            "tls.server.authPeers=true",
+            &[("tls.server.mode", "disabled")],
+        );
+        assert!(matches!(without_tls, Err(Error::Missing(..))));
     }
 }

@@ -354,3 +354,58 @@ async fn a_broken_handshake_ends_its_connection() {
     let _ = read.expect("the connection stays open");
     assert!(echoes(&client(None), &address, 9).await);
 }
+
+#[tokio::test]
+async fn only_permitted_versions_and_cipher_suites_are_used() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = |text| Tls::of_server(settings(directory.path(), text));
+    for (permitted, other) in [
+        ("tls.protocols=TLSv1.3", "tls.protocols=TLSv1.2"),
+        ("tls.protocols=TLSv1.1, TLSv1.2", "tls.protocols=TLSv1.3"),
+        (
+            "tls.ciphers=TLS_AES_256_GCM_SHA384",
+            "tls.ciphers=TLS_AES_128_GCM_SHA256",
+        ),
+    ] {
+        let (address, _stop) = serve(&server(permitted).unwrap()).await;
+        for (text, is_served) in [("", true), (permitted, true), (other, false)] {
+            let client = client_with(directory.path(), text);
+            assert_eq!(
+                echoes(&client, &address, 9).await,
+                is_served,
+                "{permitted}, {text}"
+            );
+        }
+    }
+    assert!(matches!(
+        server("tls.protocols=TLSv1.1"),
+        Err(Error::NoCipherSuite(_))
+    ));
+}
+
+#[test]
+fn servers_verify_each_other_only_if_both_directions_are_checked() {
+    let directory = tempfile::tempdir().unwrap();
+    Authority::new("ca").sign(directory.path(), "server", 2099);
+    for (checks, is_mutual) in [
+        ("tls.server.authPeers=true", false),
+        (
+            "tls.client.authServer=true\ntls.server.authClient=true",
+            false,
+        ),
+        (
+            "tls.client.authServer=true\ntls.server.authClient=true\ntls.server.mode=enforcing",
+            true,
+        ),
+        (
+            "tls.client.authServer=true\ntls.server.authPeers=true",
+            true,
+        ),
+    ] {
+        let text = format!(
+            "tls.enable=true\ntls.server.trustCertPath=@/ca.pem\ntls.client.trustCertPath=@/ca.pem\n{checks}"
+        );
+        let tls = Tls::of_server(settings(directory.path(), &text)).unwrap();
+        assert_eq!(tls.is_mutual(), is_mutual, "{checks}");
+    }
+}

@@ -132,10 +132,12 @@ fn start(pod: &Pod) -> Result<Child> {
         .with_context(|| format!("cannot open {}", pod.log.display()))?;
     let mut command =
         Command::new(std::env::current_exe().context("cannot find this program's own file")?);
-    // `ROCKETMQ_…` variables of the user's shell must not reach the pods.
+    // Settings in the user's shell must not reach the pods.
     let inherited = std::env::vars_os().filter(|(key, _)| {
         let key = key.to_string_lossy();
-        !key.starts_with("ROCKETMQ_") && key != "NAMESRV_ADDR"
+        !key.starts_with("ROCKETMQ_")
+            && key != "NAMESRV_ADDR"
+            && !remoting::system_properties::VARIABLES.contains(&&*key)
     });
     command
         .arg(pod.program.command())

@@ -297,7 +297,7 @@ keys! {
     Dynamic "validateSystemTopicWhenUpdateTopic" validate_system_topic_when_update_topic: bool = true, "refuse to create or change system topics";
     Dynamic "notifyConsumerIdsChangedEnable" notify_consumer_ids_changed_enable: bool = true, "notify consumers at once when their group changes";
 
-    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(), "folder of the store; only one process can use it at a time";
+    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(std::env::var("HOME").ok()), "folder of the store; only one process can use it at a time";
     AtStart important "storePathCommitLog" store_path_commit_log: String = String::new(), "folder of the log; empty: commitlog in storePathRootDir";
     AtStart "mappedFileSizeCommitLog" mapped_file_size_commit_log: i64 = 1_073_741_824 => 65_536..=MAX_I32, "size of a log file in bytes; used only for an empty store, else existing files decide";
     AtStart "mappedFileSizeConsumeQueue" mapped_file_size_consume_queue: i64 = 6_000_000 => 20..=MAX_I32, "size of a queue file in bytes, rounded up to a multiple of 20; used only for an empty store";
@@ -1427,6 +1427,7 @@ impl BrokerConfig {
             config_path: None,
             http_port_by_default: false,
             tls_options: Vec::new(),
+            rocketmq_home: None,
             credentials,
             authentication,
             raw: self,
@@ -1637,6 +1638,8 @@ pub struct Settings {
     pub http_port_by_default: bool,
     /// Settings of TLS from the command line; they win over `tlsConfigFile`.
     pub tls_options: Vec<(String, String)>,
+    /// `-Drocketmq.home.dir` or `ROCKETMQ_HOME`.
+    pub rocketmq_home: Option<String>,
     /// The user of this broker for its requests to other brokers.
     pub credentials: Option<Arc<Credentials>>,
     /// The access control of 5.3.
@@ -1659,7 +1662,7 @@ pub struct Authentication {
 impl Settings {
     /// Folder of the files with accounts.
     pub fn acl_folder(&self) -> PathBuf {
-        let home = std::env::var_os("ROCKETMQ_HOME").filter(|home| !home.is_empty());
+        let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
         match (&*self.raw.acl_config_path, home, &self.config_path) {
             ("", Some(home), _) => Path::new(&home).join("conf"),
             ("", None, Some(file)) => file.parent().unwrap_or(Path::new("")).to_owned(),
@@ -1868,9 +1871,10 @@ fn default_broker_name() -> String {
     }
 }
 
-fn default_store_path() -> String {
-    match std::env::var("HOME") {
-        Ok(home) if !home.is_empty() => format!("{}/store", home.trim_end_matches('/')),
+/// The default of `storePathRootDir` for a user with this home directory.
+pub fn default_store_path(home: Option<String>) -> String {
+    match home {
+        Some(home) if !home.is_empty() => format!("{}/store", home.trim_end_matches('/')),
         _ => "store".to_owned(),
     }
 }
