@@ -626,3 +626,73 @@ fn the_program_reports_wrong_use_and_failure_differently() {
             .contains("cannot listen on 127.0.0.1:")
     );
 }
+
+#[tokio::test]
+async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
+    let directory = tempfile::tempdir().unwrap();
+    let identity = rcgen::generate_simple_self_signed(["peer".to_owned()]).unwrap();
+    let trusted = directory.path().join("ca.pem");
+    std::fs::write(&trusted, identity.cert.pem()).unwrap();
+    let mut fixture = Fixture::start(|config| {
+        config.tls_options = vec![
+            ("tls.server.authPeers".into(), "true".into()),
+            (
+                "tls.server.trustCertPath".into(),
+                trusted.display().to_string(),
+            ),
+        ];
+    })
+    .await;
+    assert_eq!(fixture.route("T").await.code, response::TOPIC_NOT_EXIST);
+    let changes = [
+        request::REGISTER_BROKER,
+        request::UNREGISTER_BROKER,
+        request::BROKER_HEARTBEAT,
+        request::QUERY_DATA_VERSION,
+        request::REGISTER_TOPIC_IN_NAMESRV,
+        request::DELETE_TOPIC_IN_NAMESRV,
+        request::WIPE_WRITE_PERM_OF_BROKER,
+        request::ADD_WRITE_PERM_OF_BROKER,
+        request::PUT_KV_CONFIG,
+        request::DELETE_KV_CONFIG,
+        request::UPDATE_NAMESRV_CONFIG,
+    ];
+    for code in changes {
+        let refused = fixture.ask(RemotingCommand::request(code)).await;
+        assert_eq!(refused.code, response::NO_PERMISSION, "{code}");
+    }
+    let pem = remoting::tls::Pem {
+        certificate: identity.cert.pem(),
+        key: identity.signing_key.serialize_pem(),
+        trust: None,
+    };
+    fixture.client = RemotingClient::new(ClientConfig {
+        tls: Some(remoting::Tls::of_pem(&pem).unwrap()),
+        ..ClientConfig::default()
+    });
+    for code in changes {
+        let served = fixture.ask(RemotingCommand::request(code)).await;
+        assert_ne!(served.code, response::NO_PERMISSION, "{code}");
+    }
+}
+
+#[test]
+fn system_properties_in_the_environment_take_effect() {
+    let run = |args: &[&str], options| {
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_mqnamesrv"))
+            .args(args)
+            .env("JAVA_OPT", options)
+            // Not a local address, so the process ends in any case.
+            .env("ROCKETMQ_BIND_ADDRESS", "192.0.2.1")
+            .output()
+            .unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let printed = run(&["-p"], "-Duser.home=/data");
+    assert!(
+        printed.contains("kvConfigPath=/data/namesrv/kvConfig.json"),
+        "{printed}"
+    );
+    let error = run(&[], "-Dtls.server.mode=on");
+    assert!(error.contains("tls.server.mode=on: expected"), "{error}");
+}

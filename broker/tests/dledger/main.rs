@@ -10,6 +10,8 @@ mod compacted;
 mod consumers;
 mod disks;
 mod files;
+#[path = "../common/filling_disk.rs"]
+mod filling_disk;
 mod group;
 #[cfg(target_os = "linux")]
 mod history;

@@ -1,10 +1,13 @@
 //! Leases of popped messages are part of what a majority knows.
 
+use std::sync::Arc;
+
 use remoting::client::RemotingClient;
 use remoting::protocol::{RemotingCommand, request_code, response_code};
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message, place};
 use crate::common::until;
+use crate::filling_disk::FillingDisk;
 use crate::group::Cluster;
 
 const GROUP: &str = "poppers";
@@ -92,5 +95,45 @@ async fn a_new_leader_knows_what_consumers_have() {
         again.code == response_code::SUCCESS && again.body.windows(4).any(|part| part == b"held")
     })
     .await;
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let disk = Arc::new(FillingDisk::default());
+    let mut brokers = Vec::new();
+    for node in &mut cluster.nodes {
+        node.start_here(Arc::clone(&disk) as _).await;
+        brokers.extend(node.here.clone());
+    }
+    cluster.all_sure().await;
+    let client = RemotingClient::default();
+    let succeeds = async |request: RemotingCommand| {
+        for node in &cluster.nodes {
+            let response = client
+                .invoke(&node.address, request.clone(), CALL_LIMIT)
+                .await;
+            if response.is_ok_and(|response| response.is_success()) {
+                return true;
+            }
+        }
+        false
+    };
+    until("a send", async || {
+        succeeds(message("backlog").with_ext("queueId", "0")).await
+    })
+    .await;
+    disk.fill(93);
+    until("full disks", async || {
+        brokers.iter().all(|b| b.state.store.writable().is_err())
+    })
+    .await;
+    if let Some(leader) = brokers.iter().find(|b| b.state.node.is_master()) {
+        leader.shutdown().await;
+    }
+    until("a pop", async || succeeds(pop("1000")).await).await;
+    assert!(!succeeds(message("refused")).await);
     cluster.end().await;
 }

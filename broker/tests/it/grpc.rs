@@ -668,3 +668,83 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     }
     names.shutdown().await;
 }
+
+/// Creates the ordered group `G`, which retries once, and puts two messages into queue 1 of `F`.
+async fn ordered_backlog(rig: &Rig) -> ReceiveMessageRequest {
+    let group = r#"{"groupName":"G","consumeMessageOrderly":true,"retryMaxTimes":1}"#;
+    rig.admin
+        .with_body(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, group)
+        .await;
+    for body in ["first", "second"] {
+        rig.admin.produce("F", 1, body, "").await;
+    }
+    ReceiveMessageRequest {
+        batch_size: 1,
+        ..poll("G", "F")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ordered_simple_consumer_receives_from_any_queue() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let request = ordered_backlog(&rig).await;
+    let client = Api::connect(port, "client").await;
+    for body in ["first", "second"] {
+        let received = client.receive(request.clone()).await.unwrap();
+        assert_eq!(received[0].body, body);
+        assert_eq!(client.acknowledge("G", "F", &received[0]).await, code::OK);
+    }
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ordered_message_becomes_a_dead_letter_after_its_last_attempt() {
+    let clock = Arc::new(SetClock::default());
+    let (rig, port) = rig(&clock).await;
+    let mut request = ordered_backlog(&rig).await;
+    request.message_queue.as_mut().unwrap().id = 1;
+    let client = Api::connect(port, "client").await;
+    for (body, expected) in [("first", 1), ("first", 2), ("second", 1)] {
+        let received = client.receive(request.clone()).await.unwrap();
+        assert_eq!(
+            (&*received[0].body, attempt(&received[0])),
+            (body.as_bytes(), expected)
+        );
+        clock.set_forward(Duration::from_secs(31));
+    }
+    let dead = client.receive(poll("inspectors", "%DLQ%G")).await.unwrap();
+    assert_eq!((dead.len(), &*dead[0].body), (1, &b"first"[..]));
+    let offsets = &rig.broker.state.metadata.offsets;
+    until("the offset passes the dead letter", || {
+        offsets.query("G", "F", 1) == Some(1)
+    })
+    .await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tags_are_compared_by_name() {
+    let (rig, port) = rig(&Arc::default()).await;
+    // These two have the same Java hash.
+    for tag in ["Aa", "BB"] {
+        rig.admin
+            .produce("T", 0, tag, &format!("TAGS\u{1}{tag}\u{2}"))
+            .await;
+    }
+    let request = ReceiveMessageRequest {
+        filter_expression: Some(FilterExpression {
+            expression: "other || BB".to_owned(),
+            ..FilterExpression::default()
+        }),
+        ..poll("G", "T")
+    };
+    let client = Api::connect(port, "client").await;
+    let received = client.receive(request).await.unwrap();
+    assert_eq!((received.len(), &*received[0].body), (1, &b"BB"[..]));
+    assert_eq!(client.acknowledge("G", "T", &received[0]).await, code::OK);
+    assert_eq!(
+        rig.broker.state.metadata.offsets.query("G", "T", 0),
+        Some(2)
+    );
+    rig.stop().await;
+}

@@ -5,12 +5,16 @@
 mod accounts;
 mod acting_master;
 mod admin;
+mod bookkeeping;
 mod compacted;
 mod fields;
+#[path = "../common/filling_disk.rs"]
+mod filling_disk;
 mod filters;
+mod full_disk;
 mod grpc;
-
 mod ha;
+mod jvm_options;
 mod light;
 mod many;
 mod messages;

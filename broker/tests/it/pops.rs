@@ -21,7 +21,7 @@ const LONG: &str = "60000";
 
 /// A popped message with the handle that Java's consumer builds from the answer.
 #[derive(Clone, Debug)]
-struct Message {
+pub(crate) struct Message {
     body: String,
     topic: String,
     handle: String,
@@ -99,7 +99,7 @@ fn pop_request(group: &str, topic: &str, most: &str, poll: &str) -> RemotingComm
     request(code::POP_MESSAGE, &fields)
 }
 
-async fn pop(client: &Client, group: &str, most: &str, poll: &str) -> Vec<Message> {
+pub(crate) async fn pop(client: &Client, group: &str, most: &str, poll: &str) -> Vec<Message> {
     let answer = client.send(pop_request(group, "T", most, poll)).await;
     messages(group, &answer)
 }
@@ -114,11 +114,11 @@ fn change<'a>(group: &'a str, message: &'a Message) -> [(&'a str, &'a str); 5] {
     ]
 }
 
-async fn acknowledge(client: &Client, group: &str, message: &Message) {
+pub(crate) async fn acknowledge(client: &Client, group: &str, message: &Message) {
     client.ok(code::ACK_MESSAGE, &change(group, message)).await;
 }
 
-fn bodies(messages: &[Message]) -> Vec<&str> {
+pub(crate) fn bodies(messages: &[Message]) -> Vec<&str> {
     let mut bodies: Vec<&str> = messages.iter().map(|m| m.body.as_str()).collect();
     bodies.sort_unstable();
     bodies
@@ -670,4 +670,117 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     assert_eq!((bodies(&again), again[0].times), (vec!["popped"], 1));
     client.remoting.shutdown().await;
     broker.shutdown().await;
+}
+
+async fn create_again(rig: &Rig) {
+    rig.admin
+        .ok(code::DELETE_TOPIC_IN_BROKER, &[("topic", "T")])
+        .await;
+    rig.admin.create_topic("T", 2).await;
+}
+
+async fn produce_all(rig: &Rig, bodies: &[&str]) {
+    for body in bodies {
+        rig.admin.produce("T", 0, body, "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_topic_that_is_created_again_is_popped_from_its_first_message() {
+    for restart in [false, true] {
+        let mut rig = rig(&Arc::default()).await;
+        produce_all(&rig, &["old", "still leased"]).await;
+        let old = pop(&rig.admin, "G", "32", LONG).await;
+        acknowledge(&rig.admin, "G", &old[0]).await;
+        create_again(&rig).await;
+        produce_all(&rig, &["a", "b", "c"]).await;
+        if restart {
+            rig = Rig::start_in(rig.stop().await, |_| {}).await;
+        }
+        let new = pop(&rig.admin, "G", "32", LONG).await;
+        assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");
+        acknowledge(&rig.admin, "G", &old[1]).await;
+        acknowledge(&rig.admin, "G", &new[0]).await;
+        assert_eq!(committed(&rig, "G", "0").await, "1");
+        rig.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
+    let rig = rig(&Arc::default()).await;
+    produce_all(&rig, &["old"]).await;
+    pop(&rig.admin, "G", "32", LONG).await;
+    let consumer = rig.client();
+    let (new, ()) = tokio::join!(pop(&consumer, "G", "32", LONG), async {
+        let held = &rig.broker.state.held;
+        until("the poll waits", || held.waiting_pops("G", "T", -1) == 1).await;
+        create_again(&rig).await;
+        rig.admin.produce("T", 1, "new", "").await;
+    });
+    assert_eq!(bodies(&new), ["new"]);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_topics_are_deleted_with_their_topic_unless_another_group_has_the_same_one() {
+    let clock = Arc::new(SetClock::default());
+    let rig = rig(&clock).await;
+    rig.admin.create_group("H_T").await;
+    produce_all(&rig, &["old"]).await;
+    for group in ["G", "H"] {
+        pop(&rig.admin, group, "32", LONG).await;
+    }
+    clock.set_forward(MINUTE);
+    let retries = || ["%RETRY%G_T", "%RETRY%H_T"].map(|t| rig.broker.state.store.max_offset(t, 0));
+    until("the retries", || retries() == [1, 1]).await;
+    create_again(&rig).await;
+    assert_eq!(retries(), [0, 1]);
+    produce_all(&rig, &["new"]).await;
+    assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["new"]);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_that_is_deleted_with_its_offsets_loses_its_leases() {
+    for restart in [false, true] {
+        let mut rig = rig(&Arc::default()).await;
+        produce_all(&rig, &["a", "b", "c"]).await;
+        let old = pop(&rig.admin, "G", "2", LONG).await;
+        acknowledge(&rig.admin, "G", &old[0]).await;
+        let fields = [("groupName", "G"), ("cleanOffset", "true")];
+        rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
+        if restart {
+            rig = Rig::start_in(rig.stop().await, |_| {}).await;
+        }
+        rig.broker.state.leases.known().await;
+        assert_eq!(rig.broker.state.metadata.offsets.query("G", "T", 0), None);
+        let new = pop(&rig.admin, "G", "32", LONG).await;
+        assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");
+        rig.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
+    let rig = rig(&Arc::default()).await;
+    produce_all(&rig, &["a", "b"]).await;
+    let ordered = |queue: &str| {
+        // The poll outlasts the client's timeout, so only a wake-up ends it.
+        let request = pop_request("G", "T", "1", "120000")
+            .with_ext("order", "true")
+            .with_ext("queueId", queue);
+        let client = rig.client();
+        tokio::spawn(async move { messages("G", &client.send(request).await) })
+    };
+    let held = &rig.broker.state.held;
+    let first = ordered("0").await.unwrap();
+    let other_queue = ordered("1");
+    until("one poll", || held.waiting_pops("G", "T", 1) == 1).await;
+    let same_queue = ordered("0");
+    until("two polls", || held.waiting_pops("G", "T", 0) == 1).await;
+    acknowledge(&rig.admin, "G", &first[0]).await;
+    assert_eq!(bodies(&same_queue.await.unwrap()), ["b"]);
+    other_queue.abort();
+    rig.stop().await;
 }

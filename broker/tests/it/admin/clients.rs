@@ -213,6 +213,7 @@ async fn relays_carry_the_clients_answer_back() {
         ("consumerGroup", "G"),
         ("clientId", "c1"),
         ("jstackEnable", "true"),
+        ("unrelated", "field"),
     ];
     let info = rig.admin.ok(code::GET_CONSUMER_RUNNING_INFO, &fields).await;
     assert_eq!(&info.body[..], br#"{"mqTable":{}}"#);
@@ -225,11 +226,20 @@ async fn relays_carry_the_clients_answer_back() {
         ("consumerGroup", "G"),
         ("clientId", "c1"),
         ("msgId", id.as_str()),
+        ("unrelated", "field"),
     ];
     let direct = rig.admin.ok(code::CONSUME_MESSAGE_DIRECTLY, &fields).await;
     assert_eq!(value(&direct)["consumeResult"], "CR_SUCCESS");
     let asked = &member.asked(code::CONSUME_MESSAGE_DIRECTLY)[0];
     assert_eq!(asked.ext("brokerName"), Some("broker-a"));
+    for relayed in [asked, &member.asked(code::GET_CONSUMER_RUNNING_INFO)[0]] {
+        assert_eq!(relayed.ext("consumerGroup"), Some("G"));
+        assert_eq!(
+            relayed.ext("unrelated"),
+            None,
+            "only listed fields are relayed"
+        );
+    }
     assert_eq!(
         remoting::protocol::message::RecordView::parse(&asked.body)
             .unwrap()

@@ -1,0 +1,103 @@
+//! Above `diskSpaceWarningLevelRatio` producers are refused, while consumers and retention go on.
+
+use std::sync::Arc;
+
+use broker::config::BrokerRole;
+use remoting::protocol::{request_code, response_code};
+
+use crate::admin::support::Rig;
+use crate::filling_disk::FillingDisk;
+use crate::pops::{acknowledge, bodies, pop};
+use crate::support::{message, name_server, until};
+
+async fn until_producers_are_refused(rig: &Rig) {
+    until("a full disk", || rig.broker.state.store.writable().is_err()).await;
+    let response = rig.admin.send(message("T", 0, 1, "", b"refused")).await;
+    assert_eq!(response.code, response_code::SERVICE_NOT_AVAILABLE);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
+    let disk = Arc::new(FillingDisk::default());
+    let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |_| {}).await;
+    for body in ["a", "b"] {
+        rig.admin.produce("T", 0, body, "").await;
+    }
+    for (percent, body, takes_retries) in [(93, "a", true), (97, "b", false)] {
+        disk.fill(percent);
+        until_producers_are_refused(&rig).await;
+        let popped = pop(&rig.admin, "G", "1", "60000").await;
+        assert_eq!(bodies(&popped), [body]);
+        acknowledge(&rig.admin, "G", &popped[0]).await;
+        let fields = [("group", "H"), ("offset", "0"), ("delayLevel", "1")];
+        let response = rig
+            .admin
+            .call(request_code::CONSUMER_SEND_MSG_BACK, &fields)
+            .await;
+        assert_eq!(
+            response.is_success(),
+            takes_retries,
+            "{:?}",
+            response.remark
+        );
+    }
+    assert_eq!(
+        rig.broker.state.metadata.offsets.query("G", "T", 0),
+        Some(2)
+    );
+    // The retry had a delay level, so this is also the delivery of a delayed message.
+    rig.admin.until_pulled("H", "%RETRY%H", 0, 0).await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
+    let disk = Arc::new(FillingDisk::default());
+    let start = async |id, role| {
+        let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |config| {
+            config.broker_id = id;
+            config.broker_role = role;
+            config.namesrv_addr = names.address().to_string();
+            config.clean_resource_interval = 100;
+            config.clean_file_forcibly_enable = false;
+        })
+        .await;
+        until("readiness", || rig.broker.ready().is_ok()).await;
+        rig
+    };
+    let master = start(0, BrokerRole::AsyncMaster).await;
+    let slave = start(1, BrokerRole::Slave).await;
+    master
+        .admin
+        .produce("T", 0, "later", "TIMER_DELAY_SEC\u{1}3600\u{2}")
+        .await;
+    for _ in 0..12 {
+        master.admin.produce("T", 0, &"x".repeat(100_000), "").await;
+    }
+    let states = [&master.broker.state, &slave.broker.state];
+    until("replication", || {
+        states[1].store.written() == states[0].store.written()
+    })
+    .await;
+    disk.fill(97);
+    until_producers_are_refused(&master).await;
+    until("the slave's disk", || states[1].store.writable().is_err()).await;
+    for state in states {
+        state.update_config(|config| config.clean_file_forcibly_enable = true);
+        until("the first file is deleted", || {
+            state.store.min_phy_offset() > 0
+        })
+        .await;
+        until("the message still waits", || {
+            state.timers.undelivered() == Some(1)
+        })
+        .await;
+    }
+    disk.fill(50);
+    until("room", || states[0].store.writable().is_ok()).await;
+    master.admin.produce("T", 0, "accepted", "").await;
+    slave.stop().await;
+    master.stop().await;
+}

@@ -1,0 +1,98 @@
+//! A setting that asks for protection or names the store's directory takes effect or ends the
+//! start, wherever upstream reads it.
+
+use std::process::Command;
+
+/// Runs `mqbroker` among `files`. Returns its standard output, or its error.
+fn run(args: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result<String, String> {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("conf")).unwrap();
+    for (name, text) in files {
+        std::fs::write(directory.path().join(name), text).unwrap();
+    }
+    let output = Command::new(env!("CARGO_BIN_EXE_mqbroker"))
+        .args(args.split_whitespace())
+        .current_dir(&directory)
+        .env_clear()
+        // No test needs a running broker: this address is not local, so every start ends.
+        .env("ROCKETMQ_BIND_ADDRESS", "192.0.2.1")
+        .envs(variables.iter().copied())
+        .output()
+        .unwrap();
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
+    }
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no {part:?} in {text}");
+}
+
+#[test]
+fn system_properties_name_the_store_and_its_limits() {
+    let options = "-Xmx1g -Duser.home=/data -Drocketmq.namesrv.addr=a:1;b:1 -Drocketmq.broker.diskSpaceWarningLevelRatio=0.8";
+    let variables = [("HOME", "/home"), ("JAVA_OPT_EXT", options)];
+    let printed = run("-p", &variables, &[]).unwrap();
+    assert_contains(&printed, "storePathRootDir=/data/store\n");
+    assert_contains(&printed, "namesrvAddr=a:1;b:1\n");
+    assert_contains(&printed, "diskSpaceWarningLevelRatio=80\n");
+    let printed = run(
+        "-p -c b.conf",
+        &variables,
+        &[("b.conf", "storePathRootDir=/own")],
+    );
+    assert_contains(&printed.unwrap(), "storePathRootDir=/own\n");
+}
+
+#[test]
+fn system_properties_name_the_files_for_tls_and_accounts() {
+    let files = [
+        ("b.conf", "aclEnable=true"),
+        ("conf/plain_acl.yml", "accounts: ["),
+    ];
+    for (option, error) in [
+        (
+            "-Dtls.config.file=missing.properties",
+            "cannot read missing.properties",
+        ),
+        ("-Drocketmq.home.dir=.", "conf/plain_acl.yml"),
+        ("-Drocketmq.acl.plain.file=/conf/other.yml", "aclConfigPath"),
+        ("-Drocketmq.namesrv.domain=example.org", "namesrvAddr"),
+    ] {
+        assert_contains(
+            &run("-c b.conf", &[("JAVA_OPT", option)], &files).unwrap_err(),
+            error,
+        );
+    }
+    let default = [("JAVA_OPT", "-Drocketmq.acl.plain.file=/conf/plain_acl.yml")];
+    run("-p -c b.conf", &default, &files).unwrap();
+}
+
+#[test]
+fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection() {
+    let run_with = |args, proxy| {
+        let files = [
+            ("conf/rmq-proxy.json", proxy),
+            ("conf/broker.conf", "storePathRootDir=/default"),
+            ("b.conf", "storePathRootDir=/named\naclEnable=true"),
+        ];
+        run(args, &[("ROCKETMQ_HOME", ".")], &files)
+    };
+    assert_contains(
+        &run_with("-p --enable-proxy", "{}").unwrap(),
+        "storePathRootDir=/default\n",
+    );
+    let protected = r#"{"brokerConfigPath": "b.conf", "enableACL": true}"#;
+    assert_contains(
+        &run_with("-p --enable-proxy", protected).unwrap(),
+        "storePathRootDir=/named\n",
+    );
+    let open = run_with(
+        "-p -pc conf/rmq-proxy.json",
+        r#"{"authenticationEnabled": true}"#,
+    );
+    assert_contains(&open.unwrap_err(), "authenticationEnabled");
+}
