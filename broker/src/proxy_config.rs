@@ -22,8 +22,8 @@ pub(crate) struct ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Finds the file as upstream's `ConfigurationManager` does. A missing file has no keys, because
-    /// command lines often name the one in upstream's image.
+    /// Finds the file as upstream's `ConfigurationManager` does. Only `conf/rmq-proxy.json` may be
+    /// missing, because command lines often name the one in upstream's image.
     pub(crate) fn load(line: &StartLine) -> anyhow::Result<Self> {
         if !line.has_proxy {
             return Ok(Self::default());
@@ -39,7 +39,11 @@ impl ProxyConfig {
             .unwrap_or_else(|| conf.join("rmq-proxy.json"));
         let unreadable = || format!("cannot read {}", path.display());
         let keys = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Value::Null,
+            Err(error)
+                if error.kind() == ErrorKind::NotFound && path.ends_with("conf/rmq-proxy.json") =>
+            {
+                Value::Null
+            }
             bytes => json::parse(&bytes.with_context(unreadable)?).with_context(unreadable)?,
         };
         let broker_config = match keys["brokerConfigPath"].as_str() {
@@ -56,8 +60,7 @@ impl ProxyConfig {
     /// Fails if the file asks for protection that the broker would not give.
     pub(crate) fn check(&self, broker: &BrokerConfig) -> anyhow::Result<()> {
         let path = self.path.display();
-        let is =
-            |key: &str, value: bool| self.keys[key] == value || self.keys[key] == value.to_string();
+        let is = |key: &str, value: &str| self.keys[key].to_string().trim_matches('"') == value;
         let authenticates = broker.acl_enable || broker.authentication_enabled;
         let authorizes = broker.acl_enable || broker.authorization_enabled;
         for (key, broker_key, is_given) in [
@@ -70,12 +73,12 @@ impl ProxyConfig {
             ("authorizationEnabled", "authorizationEnabled", authorizes),
         ] {
             ensure!(
-                is_given || !is(key, true),
+                is_given || !is(key, "true"),
                 "{path}: {key} has no effect in this file: set {broker_key}=true in broker.conf"
             );
         }
         ensure!(
-            broker.grpc_server_port == 0 || !is("tlsTestModeEnable", false),
+            broker.grpc_server_port == 0 || !is("tlsTestModeEnable", "false"),
             "{path}: the certificate of this file is not used: set tls.server.certPath and tls.server.keyPath, and remove tlsTestModeEnable"
         );
         Ok(())

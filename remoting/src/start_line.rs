@@ -63,7 +63,11 @@ pub fn read(
     };
     let mut words = words.into_iter();
     line.args.extend(words.next());
-    let mut words = words.map(with_two_dashes).flat_map(split).peekable();
+    let mut words = words
+        .flat_map(split_options)
+        .map(with_two_dashes)
+        .flat_map(split)
+        .peekable();
     while let Some(word) = words.next() {
         // Options are ASCII; the bytes of values are kept unchanged.
         let text = word.to_string_lossy().into_owned();
@@ -87,7 +91,7 @@ pub fn read(
             }
             let value = value.to_string_lossy();
             line.warnings.push(format!("{text} {value}: {NO_PROXY}"));
-        } else if line.properties.add(&text)? {
+        } else if line.properties.add("command line", &text)? {
             continue;
         } else if begins(OF_A_JVM) || is(OF_A_JVM_ALONE) || is(OF_A_JVM_WITH_VALUE) {
             if is(OF_A_JVM_WITH_VALUE) {
@@ -115,6 +119,19 @@ fn is_key(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric())
 }
 
+fn split_options(word: OsString) -> Vec<OsString> {
+    match word
+        .to_str()
+        .filter(|text| text.trim_start().starts_with('-'))
+    {
+        Some(text) => system_properties::split_options(text)
+            .into_iter()
+            .map(OsString::from)
+            .collect(),
+        None => vec![word],
+    }
+}
+
 /// Changes `-configFile` to `--configFile`; otherwise it would be read as `-c onfigFile`.
 fn with_two_dashes(word: OsString) -> OsString {
     let is_long = word.to_str().is_some_and(|text| {
@@ -133,7 +150,10 @@ fn with_two_dashes(word: OsString) -> OsString {
 /// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts split it, too.
 fn split(word: OsString) -> Vec<OsString> {
     let parts = word.to_str().and_then(|text| {
-        let (option, value) = text.trim().split_once(char::is_whitespace)?;
+        let (option, value) = text
+            .split_once('=')
+            .filter(|(option, _)| OF_THE_PROXY.contains(option))
+            .or_else(|| text.trim().split_once(char::is_whitespace))?;
         let known = [WITH_FILE, WITH_ADDRESS, FILE_OF_THE_BROKER, OF_THE_PROXY];
         known
             .concat()
@@ -275,7 +295,7 @@ mod tests {
         }
         let (_, _, namesrv) = read_words(&["-Drocketmq.namesrv.addr=a:9876"]);
         assert_eq!(namesrv.as_deref(), Some("a:9876"));
-        let words = ["mqbroker", "-Dtls.server.mode=enforcing", "-Dother=1"].map(OsString::from);
+        let words = ["mqbroker", "-Dother=1 -Dtls.server.mode=enforcing"].map(OsString::from);
         let line = read(words, |_| None).unwrap();
         let mode = ("tls.server.mode".to_owned(), "enforcing".to_owned());
         assert_eq!(

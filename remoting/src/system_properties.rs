@@ -48,8 +48,10 @@ const TLS_PREFIX: &str = "tls.";
 pub enum Error {
     #[error("{0} has a quote that is not closed")]
     Quote(&'static str),
-    #[error("{0}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT")]
-    OptionsFile(String),
+    #[error(
+        "{0}: {1}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT"
+    )]
+    OptionsFile(&'static str, String),
 }
 
 /// The system properties that have a meaning here.
@@ -70,7 +72,7 @@ impl SystemProperties {
         for name in VARIABLES {
             let mut ignored = Vec::new();
             for option in split(&variable(name).unwrap_or_default()).ok_or(Error::Quote(name))? {
-                if !properties.add(&option)? {
+                if !properties.add(name, &option)? {
                     // Without the value, which may be a password.
                     ignored.extend(option.split('=').next().map(str::to_owned));
                 }
@@ -86,14 +88,19 @@ impl SystemProperties {
     }
 
     /// Takes one JVM option. Returns whether it has a meaning here.
-    pub(crate) fn add(&mut self, option: &str) -> Result<bool, Error> {
+    pub(crate) fn add(&mut self, source: &'static str, option: &str) -> Result<bool, Error> {
         if option.starts_with('@') || option.starts_with("-XX:VMOptionsFile=") {
-            return Err(Error::OptionsFile(option.to_owned()));
+            return Err(Error::OptionsFile(source, option.to_owned()));
         }
         let Some(property) = option.strip_prefix("-D") else {
             return Ok(false);
         };
         let (name, value) = property.split_once('=').unwrap_or((property, ""));
+        let name = match name {
+            "jdk.tls.server.protocols" => "tls.protocols",
+            "jdk.tls.server.cipherSuites" => "tls.ciphers",
+            other => other,
+        };
         let is_known = name.starts_with(TLS_PREFIX)
             || [PROXY_CONFIG, NAMESRV_DOMAIN].contains(&name)
             || OVERRIDES
@@ -134,22 +141,33 @@ impl SystemProperties {
     }
 }
 
-/// Splits like a shell. Quotes around several options, which compose files and `--env-file` leave
-/// in the value, do not make them one.
+/// Splits like a shell, but without comments.
 fn split(text: &str) -> Option<Vec<String>> {
+    // No environment variable contains NUL.
+    let words = shlex::split(&text.replace('#', "\0"))?;
+    Some(
+        words
+            .iter()
+            .flat_map(|word| split_options(word))
+            .map(|option| option.replace('\0', "#"))
+            .collect(),
+    )
+}
+
+/// Splits a word that has several options, as upstream's scripts do. Lists in YAML and quotes that
+/// no shell has removed make such words.
+pub(crate) fn split_options(word: &str) -> Vec<&str> {
     let mut options = Vec::new();
-    for word in shlex::split(text)? {
-        let mut rest = word.trim();
-        while let Some((at, _)) = rest
-            .match_indices('-')
-            .find(|(at, _)| rest[..*at].ends_with(char::is_whitespace))
-        {
-            options.push(rest[..at].trim_end().to_owned());
-            rest = &rest[at..];
-        }
-        options.push(rest.to_owned());
+    let mut rest = word.trim();
+    while let Some((at, _)) = rest
+        .match_indices('-')
+        .find(|(at, _)| rest[..*at].ends_with(char::is_whitespace))
+    {
+        options.push(rest[..at].trim_end());
+        rest = &rest[at..];
     }
-    Some(options)
+    options.push(rest);
+    options
 }
 
 #[cfg(test)]
@@ -169,6 +187,7 @@ mod tests {
             for text in [
                 "-Xmx1g\n  -Dtls.server.mode=enforcing ",
                 "-Dtls.server.mode='enforcing'",
+                "-Xmx1g # folded -Dtls.server.mode=enforcing",
                 r#""-Xmx1g" "-Dtls.server.mode=enforcing""#,
                 r#"" -Xmx1g -Dtls.server.mode=enforcing -server""#,
             ] {

@@ -99,8 +99,13 @@ impl Global {
 
     /// What the options say: over TLS or not, and as which user.
     fn client(&self) -> anyhow::Result<ClientConfig> {
-        // Upstream's `mqadmin` gets its settings for TLS from these variables.
-        let (properties, _) = SystemProperties::from_environment(|name| std::env::var(name).ok())?;
+        // Upstream's `mqadmin` gets its settings for TLS from JAVA_OPT and JAVA_OPT_EXT. The JVM's
+        // own variables in a user's shell are meant for other programs.
+        let (properties, _) = SystemProperties::from_environment(|name| {
+            std::env::var(name)
+                .ok()
+                .filter(|_| name.starts_with("JAVA_OPT"))
+        })?;
         let mut options = properties.tls();
         let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
         if self.tls || self.tls_folder.is_some() {

@@ -21,11 +21,11 @@ pub enum TagsCode {
 pub enum AppendPriority {
     /// None of it: new messages.
     Producer,
-    /// Half of it: what follows from accepted messages, such as retries, dead letters and commits.
-    /// Failing consumers cause many of these, which must leave room for the essential ones.
+    /// Half of it: what follows from accepted messages, such as retries, dead letters, commits and
+    /// delayed messages that are due. There may be many, which must leave room for the essential ones.
     FollowUp,
-    /// Nearly all of it: records that consumers or retention wait for, such as leases, delayed
-    /// messages that are due, copies out of the oldest segment, and a master's log.
+    /// Nearly all of it: records that consumers or retention wait for, such as leases, whatever moves
+    /// messages out of the oldest segment, and a master's log.
     Essential,
 }
 

@@ -38,7 +38,7 @@ impl Store {
     /// Like [`Store::writable`], for an append that may use the disk's reserve. `bytes` is called
     /// only while the disk is full.
     #[inline]
-    pub(crate) fn admits(
+    pub fn admits(
         &self,
         priority: AppendPriority,
         bytes: impl FnOnce() -> usize,

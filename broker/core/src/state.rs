@@ -281,6 +281,7 @@ impl State {
     pub fn forget_group(&self, group: &str, offsets: bool) {
         if offsets {
             self.metadata.offsets.remove_group(group);
+            self.metadata.offsets.persist(&self.metadata.saver);
         }
         self.node.stats.forget_group(group);
     }

@@ -61,9 +61,9 @@ pub(super) fn with_original_topic(record: &RecordView<'_>, topic: &[u8]) -> Vec<
     properties
 }
 
-/// The retry topics that hold only popped messages of this topic. `%RETRY%a_b_c` may belong to any
-/// of the groups `a`, `a_b` and `a_b_c`; it is left out if another one of them may use it.
-pub(crate) fn pop_retry_topics(broker: &State, topic: &str) -> Vec<String> {
+/// The retry topics that hold only what this group has popped from this topic. `%RETRY%a_b_c` may
+/// belong to any of the groups `a`, `a_b` and `a_b_c`; it is left out if another one may use it.
+pub(crate) fn pop_retry_topics(broker: &State, group: &str, topic: &str) -> Vec<String> {
     let Metadata {
         topics,
         groups,
@@ -78,12 +78,9 @@ pub(crate) fn pop_retry_topics(broker: &State, topic: &str) -> Vec<String> {
                 popped != topic && offsets.offsets(group, popped).is_some()
             })
     };
-    offsets
-        .groups_of_topic(topic)
+    [Source::Retry, Source::RetryV2]
         .iter()
-        .flat_map(|group| {
-            [Source::Retry, Source::RetryV2].map(|source| source.topic(group, topic).into_owned())
-        })
+        .map(|source| source.topic(group, topic).into_owned())
         .filter(|name| topics.get(name).is_some() && !is_shared(name))
         .collect()
 }

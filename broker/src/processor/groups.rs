@@ -6,8 +6,10 @@ use remoting::protocol::body::{GroupForbidden, SubscriptionGroupConfig, Subscrip
 use remoting::protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, page};
+use super::topics::delete_topics;
 use crate::State;
 use crate::messaging::leases;
+use crate::messaging::retries::pop_retry_topics;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
 use crate::subscription::validate_group;
 
@@ -117,6 +119,14 @@ pub(crate) fn delete_subscription_group(broker: &Arc<State>, request: &RemotingC
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     if offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
+        // Without its offsets, a new group of this name would get all old retries again.
+        let topics = broker.metadata.offsets.topics_of_group(name);
+        delete_topics(
+            broker,
+            topics
+                .iter()
+                .flat_map(|topic| pop_retry_topics(broker, name, topic)),
+        )?;
     }
     broker.metadata.groups.delete(name, offsets)?;
     if !broker.metadata.agreement.is_shared() {

@@ -209,7 +209,17 @@ fn dispatch(
         }
         Serve::Blocking(serve) => {
             let state = Arc::clone(broker);
-            block(broker, connection, request, out, move |r| serve(&state, r));
+            block(broker, connection, request, out, move |r| {
+                let response = serve(&state, r)?;
+                if let Some(before) = before {
+                    state
+                        .pools
+                        .blocking
+                        .wait(state.settled(before))
+                        .map_err(Refusal::from)?;
+                }
+                Ok(response)
+            });
         }
         Serve::Commanding(serve) => {
             let context = Arc::clone(context);

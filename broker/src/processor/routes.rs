@@ -263,7 +263,7 @@ const ROUTES: &[Route] = &[
         groups::get_subscription_group,
     )
     .needs(Needs::group(A::GET)),
-    Route::inline(
+    Route::blocking(
         code::DELETE_SUBSCRIPTIONGROUP,
         groups::delete_subscription_group,
     )

@@ -89,18 +89,28 @@ pub(crate) fn delete_topic(broker: &Arc<State>, request: &RemotingCommand) -> An
         return Err(invalid("The specified topic is blank."));
     }
     check_topic_name(broker, name)?;
+    let groups = broker.metadata.offsets.groups_of_topic(name);
+    let retry_topics = groups
+        .iter()
+        .flat_map(|group| pop_retry_topics(broker, group, name));
+    // The topic comes last, so that a repeated request finds what is left of its retry topics.
+    delete_topics(broker, retry_topics.chain([name.to_owned()]))?;
+    tracing::info!(topic = name, "deleted the topic");
+    ok()
+}
+
+/// Deletes topics with their queues, offsets and leases. Blocks.
+pub(super) fn delete_topics(
+    broker: &State,
+    topics: impl Iterator<Item = String>,
+) -> Result<(), Refused> {
     let agreement = &broker.metadata.agreement;
     let now = agreement.now();
-    // The topic comes last, so that a repeated request finds what is left of its retry topics.
-    for topic in pop_retry_topics(broker, name)
-        .iter()
-        .map(String::as_str)
-        .chain([name])
-    {
-        broker.metadata.topics.delete(topic)?;
+    for topic in topics {
+        broker.metadata.topics.delete(&topic)?;
         if !agreement.is_shared() {
             broker
-                .forget_topic(topic)
+                .forget_topic(&topic)
                 .map_err(|error| Refused::system_error(error.to_string()))?;
         }
     }
@@ -108,8 +118,7 @@ pub(crate) fn delete_topic(broker: &Arc<State>, request: &RemotingCommand) -> An
         // Each member of the group deletes the topic's queues and offsets when the deletion is committed.
         broker.pools.blocking.wait(agreement.agreed(now))?;
     }
-    tracing::info!(topic = name, "deleted the topic");
-    ok()
+    Ok(())
 }
 
 /// GET_ALL_TOPIC_CONFIG (21): the whole table, or one page of it.

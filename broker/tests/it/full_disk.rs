@@ -10,6 +10,12 @@ use crate::filling_disk::FillingDisk;
 use crate::pops::{acknowledge, bodies, pop};
 use crate::support::{message, name_server, until};
 
+async fn fill_a_file(rig: &Rig) {
+    for _ in 0..12 {
+        rig.admin.produce("T", 0, &"x".repeat(100_000), "").await;
+    }
+}
+
 async fn until_producers_are_refused(rig: &Rig) {
     until("a full disk", || rig.broker.state.store.writable().is_err()).await;
     let response = rig.admin.send(message("T", 0, 1, "", b"refused")).await;
@@ -73,9 +79,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
         .admin
         .produce("T", 0, "later", "TIMER_DELAY_SEC\u{1}3600\u{2}")
         .await;
-    for _ in 0..12 {
-        master.admin.produce("T", 0, &"x".repeat(100_000), "").await;
-    }
+    fill_a_file(&master).await;
     let states = [&master.broker.state, &slave.broker.state];
     until("replication", || {
         states[1].store.written() == states[0].store.written()
@@ -100,4 +104,34 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
     master.admin.produce("T", 0, "accepted", "").await;
     slave.stop().await;
     master.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
+    let disk = Arc::new(FillingDisk::default());
+    let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |config| {
+        config.clean_file_forcibly_enable = false;
+        config.message_delay_level = "1s 1s".to_owned();
+    })
+    .await;
+    let state = &rig.broker.state;
+    // A first delivery shows that the thread has started.
+    rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
+    rig.admin.until_pulled("G", "T", 0, 0).await;
+    state.schedule.stop();
+    rig.admin.produce("T", 1, "old", "DELAY\u{1}2\u{2}").await;
+    fill_a_file(&rig).await;
+    rig.admin.produce("T", 2, "new", "DELAY\u{1}1\u{2}").await;
+    let due = state.node.clock.now_ms() + 1_000;
+    disk.fill(97);
+    until_producers_are_refused(&rig).await;
+    until("both are due", || state.node.clock.now_ms() > due).await;
+    // Level 1 is tried before level 2.
+    state
+        .schedule
+        .start(broker_core::delivery::Target::OwnLog)
+        .unwrap();
+    rig.admin.until_pulled("G", "T", 1, 0).await;
+    assert_eq!(state.store.max_offset("T", 2), 0);
+    rig.stop().await;
 }

@@ -95,4 +95,8 @@ fn the_file_of_the_proxy_names_the_file_of_the_broker_and_may_ask_for_protection
         r#"{"authenticationEnabled": true}"#,
     );
     assert_contains(&open.unwrap_err(), "authenticationEnabled");
+    assert_contains(
+        &run_with("-p -pc=typo.json", "{}").unwrap_err(),
+        "cannot read typo.json",
+    );
 }

@@ -784,3 +784,22 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     other_queue.abort();
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
+    let clock = Arc::new(SetClock::default());
+    let rig = rig(&clock).await;
+    let state = &rig.broker.state;
+    produce_all(&rig, &["a"]).await;
+    pop(&rig.admin, "G", "32", LONG).await;
+    clock.set_forward(MINUTE);
+    until("the retry", || state.store.max_offset("%RETRY%G_T", 0) == 1).await;
+    state.metadata.offsets.persist(&state.metadata.saver);
+    let fields = [("groupName", "G"), ("cleanOffset", "true")];
+    rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
+    state.metadata.saver.flush();
+    let saved = std::fs::read_to_string(rig.folder.path().join("store/config/consumerOffset.json"));
+    assert!(!saved.unwrap().contains("T@G"));
+    assert_eq!(state.store.max_offset("%RETRY%G_T", 0), 0);
+    rig.stop().await;
+}

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use remoting::protocol::message::{RecordView, property, remove_property, tags_code};
@@ -171,6 +172,8 @@ pub struct Delivery {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     already_sent: Mutex<AlreadySent>,
+    /// End of the last segment whose deletion has waited for all messages of this delivery.
+    awaited_segment_end: AtomicU64,
 }
 
 /// Positions in the log of messages that another master has stored, while others of their batch have to be sent again.
@@ -225,6 +228,25 @@ impl Delivery {
             topics,
             stats,
             already_sent: Mutex::default(),
+            awaited_segment_end: AtomicU64::new(0),
+        }
+    }
+
+    /// Notes that the segment that ends here cannot be deleted while any delivery is held up.
+    pub(super) fn blocks_retention(&self, segment_end: u64) {
+        self.awaited_segment_end
+            .store(segment_end, Ordering::Relaxed);
+    }
+
+    /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest segment.
+    fn priority(&self, first: &Due<'_>) -> AppendPriority {
+        let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
+        if first.record.physical_offset.unsigned_abs() < oldest_end
+            || self.awaited_segment_end.load(Ordering::Relaxed) == oldest_end
+        {
+            AppendPriority::Essential
+        } else {
+            AppendPriority::FollowUp
         }
     }
 
@@ -327,7 +349,7 @@ impl Delivery {
             .zip(&queues)
             .map(|(message, queue)| message.put(queue))
             .collect();
-        let appended = self.store.append_with(AppendPriority::Essential, &puts)?;
+        let appended = self.store.append_with(self.priority(&messages[0]), &puts)?;
         self.store.drive();
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
         let of_same_topic = |a: &(&Due<'_>, _), b: &(&Due<'_>, _)| a.0.topic == b.0.topic;

@@ -23,9 +23,9 @@ use remoting::protocol::message::{
     RecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
 use store::{
-    Arrival, Clock, LastStop, Store, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES,
-    TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex, TimerKind,
-    TimerProgress, TimerProgressFiles, TimerUnit, UpstreamTimers, timer_dir,
+    AppendPriority, Arrival, Clock, LastStop, Store, TIMER_DEL_UNIQKEY, TIMER_OUT_MS,
+    TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex,
+    TimerKind, TimerProgress, TimerProgressFiles, TimerUnit, UpstreamTimers, timer_dir,
 };
 
 use super::delivery::{BATCH_MESSAGES, Delivery, Due, Failure, Target, batch_len};
@@ -280,6 +280,8 @@ impl TimerMessageService {
         if free && !unread {
             return true;
         }
+        // Copies are made only between two slots.
+        self.delivery.blocks_retention(log.end);
         self.wake(|signal| signal.expiring = Some(log));
         false
     }
@@ -832,6 +834,12 @@ impl TimerMessageService {
     fn plan_copies(&self, work: &mut Work, log: Range<u64>) -> Result<(), Failure> {
         let from = work.progress.read_time_ms;
         let mut units = self.with_index(|index| index.only_in(from, log))?;
+        let bytes = units.iter().map(|unit| unit.size as usize).sum();
+        if let Err(error) = self.store.admits(AppendPriority::Essential, || bytes) {
+            // A part of the copies would free nothing, and take the room that consumers need.
+            tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
+            return Ok(());
+        }
         units.sort_unstable_by_key(|unit| unit.phy_offset);
         tracing::info!(
             messages = units.len(),

@@ -22,7 +22,8 @@ const PROPERTIES_OF_THE_PLACE: &[&str] = &[
     property::TRAN_PREPARED_QUEUE_OFFSET,
 ];
 
-/// The message as its producer sent it, and how often the producer was asked.
+/// The message as its producer sent it, and how often the producer was asked. An upstream master
+/// continues this count; ours begins again.
 fn outgoing<'a>(half: &HalfMessage<'a>) -> Outgoing<'a> {
     let mut properties = half.record.properties.to_vec();
     for name in PROPERTIES_OF_THE_PLACE {

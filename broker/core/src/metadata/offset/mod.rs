@@ -75,6 +75,8 @@ pub struct ConsumerOffsetManager {
     data_version: Mutex<DataVersion>,
     commits: AtomicU64,
     dirty: AtomicBool,
+    /// Held while the table is encoded and queued, so that an older text never replaces a newer one.
+    persisting: Mutex<()>,
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_copy: AtomicBool,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
@@ -145,6 +147,7 @@ impl ConsumerOffsetManager {
             data_version: Mutex::new(DataVersion::default()),
             commits: AtomicU64::new(0),
             dirty: AtomicBool::new(false),
+            persisting: Mutex::new(()),
             is_copy: AtomicBool::new(false),
             unchecked: Mutex::default(),
         };
@@ -638,6 +641,7 @@ impl ConsumerOffsetManager {
 
     /// Gives the table to the saver if it has changed since the last time.
     pub fn persist(&self, saver: &Saver) {
+        let _persisting = self.persisting.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
             let (text, _) = self.encode_part("", usize::MAX, self.is_split);
             saver.save(self.path.clone(), text);
