@@ -298,10 +298,14 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 
 fn run(cli: Cli) -> anyhow::Result<()> {
     let global = &cli.global;
-    admin::connect_as(admin::Identity {
-        local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
-        ..global.identity()?
-    });
+    // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
+    // without an access key, to verify the operator's requests.
+    if !matches!(cli.command, Command::Backup(_)) {
+        admin::connect_as(admin::Identity {
+            local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
+            ..global.identity()?
+        });
+    }
     match cli.command {
         Command::Up(args) => commands::up(&global.data_root()?, &args),
         Command::Down(mut args) => {

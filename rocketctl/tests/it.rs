@@ -1,6 +1,9 @@
 //! Tests of the laptop runner with real processes. Every test has its own data folder and therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "it/containers.rs"]
+mod containers;
+
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};

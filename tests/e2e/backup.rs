@@ -100,11 +100,13 @@ async fn unread(space: &Space, cluster: &str) -> Result<String> {
 /// continue where they were.
 async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -> Result<()> {
     let to = json!({"to": "s3://backups/e2e", "secretName": "s3"});
-    let old = cluster(
+    let mut old = cluster(
         "old",
         old,
         json!({"groups": 1, "backup": to, "config": {"flushConsumerOffsetInterval": 100}}),
     );
+    // The sidecars then require signed requests, while this test's client needs no user.
+    old["spec"]["security"] = json!({"authentication": {"mode": "Permissive"}});
     space.apply(&s3(&space)).await?;
     space.apply(&old).await?;
     space.ready("old").await?;
