@@ -10,7 +10,8 @@ use store::{LogExtent, LogFiles};
 
 use crate::manifest::{Manifest, Named, Object, Part, checksum, object_name, version};
 use crate::plan::{MAX_PART, new_parts, tail};
-use crate::{Error, Objects};
+use crate::prune::prune_from;
+use crate::{Error, Objects, Pruned};
 
 /// Number of parts of the log that are read and uploaded at once.
 pub(crate) const TRANSFERS: usize = 2;
@@ -36,7 +37,6 @@ pub struct Source {
     last: Option<(String, Manifest)>,
     /// The last backup that contains what this process saved.
     own: Option<String>,
-    begins_anew: bool,
 }
 
 /// Result of a backup.
@@ -51,8 +51,9 @@ pub struct Created {
     pub log: Range<u64>,
     /// This part of the log was deleted by retention before it could be saved.
     pub missed: Option<Range<u64>>,
-    /// The broker is copying a log that was saved further than the copy goes. Until it has more, nothing is saved.
-    pub copies: bool,
+    /// The end of the store's log, if it is only a prefix of the saved one, as while the broker
+    /// copies it from another. Until it has more, nothing is saved.
+    pub copied: Option<u64>,
 }
 
 /// What the store says about the log of the last backup.
@@ -75,20 +76,15 @@ impl Source {
             commit_log,
             last: None,
             own: None,
-            begins_anew: false,
         }
-    }
-
-    /// For a broker that has the folder of its backups for itself: if it has another log than before, for example because it
-    /// belongs to a new cluster with the old name, that log is saved beside the old one. Otherwise this is an error.
-    #[must_use]
-    pub fn begins_anew(mut self) -> Self {
-        self.begins_anew = true;
-        self
     }
 
     /// Makes a backup. Uploads only what no earlier backup has.
     pub async fn back_up(&mut self, to: &Objects, now_ms: i64) -> Result<Created, Error> {
+        if self.own.is_none() {
+            // The user may have moved the backups of another log away.
+            self.last = None;
+        }
         let known = self.last.as_ref().map(|(name, _)| name.as_str());
         if let Some(newest) = to.manifests(known).await?.pop() {
             let manifest = to.manifest(&newest).await?;
@@ -100,6 +96,23 @@ impl Source {
             }
         }
         Err(Error::Overtaken)
+    }
+
+    /// Whether the newest backup is known to be one of this store.
+    fn wrote_newest(&self) -> bool {
+        self.last
+            .as_ref()
+            .is_some_and(|(name, _)| self.own.as_ref() == Some(name))
+    }
+
+    /// Like [`crate::prune`], but only for backups that this store's log is known to continue.
+    pub async fn prune(&self, to: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned, Error> {
+        match &self.last {
+            Some((_, last)) if self.wrote_newest() => {
+                prune_from(to, last.began, since_ms, now_ms).await
+            }
+            _ => Ok(Pruned::default()),
+        }
     }
 
     /// Gives the newest backup a name. Until `keep_until`, no [`crate::prune`] deletes it.
@@ -149,37 +162,36 @@ impl Source {
                 blocking(move || continues(&log, &extent, &last)).await?
             }
         };
-        next.began = last.began;
         let (keep, missed) = match compared {
             Continues::With(keep) => (keep, None),
             Continues::Before => {
+                self.own = None;
                 return Ok(Some(Created {
                     time: last.time,
                     uploaded: 0,
                     log: last.start()..last.end,
                     missed: None,
-                    copies: true,
+                    copied: Some(extent.range.end),
                 }));
             }
-            Continues::Behind => (
+            Continues::Behind if self.wrote_newest() || !to.has_conflict(last).await? => (
                 0,
                 Some(last.end..extent.range.start).filter(|r| !r.is_empty()),
             ),
-            // If another process has written here since, two brokers use the folder.
-            Continues::Not
-                if self.begins_anew
-                    && (self.own.is_none()
-                        || self.own.as_ref() == self.last.as_ref().map(|(name, _)| name)) =>
-            {
-                next.began = next.time;
-                (0, None)
-            }
-            Continues::Not => {
+            Continues::Behind | Continues::Not => {
+                self.own = None;
+                to.mark_conflict(last).await?;
                 return Err(Error::OtherLog {
                     url: to.url(),
                     path: self.root.clone(),
                 });
             }
+        };
+        // After a gap or a truncation, nothing proves that the earlier backups are of this log.
+        next.began = if keep < last.log.len() {
+            next.time
+        } else {
+            last.began
         };
         // Later, this process knows what it has saved.
         let missing = match self.own {
@@ -249,7 +261,7 @@ impl Source {
             uploaded,
             log: manifest.start()..manifest.end,
             missed,
-            copies: false,
+            copied: None,
         };
         if same == *last {
             let created = created(last, uploaded);

@@ -15,7 +15,7 @@ pub enum Error {
         what: &'static str,
     },
     #[error(
-        "{url} contains the backup of another log than {path}: use a folder of its own for each broker group"
+        "{url} contains the backup of another log than {path}, so nothing is saved or deleted there: restore that backup, move it away, or choose another directory for this broker"
     )]
     OtherLog { url: String, path: PathBuf },
     #[error("old log files are deleted faster than they can be read")]

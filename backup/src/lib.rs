@@ -6,6 +6,7 @@
 //! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups, offsets and timers
 //! - `backups/<time>-<checksum>`: the [`Manifest`], which lists all objects that belong to the backup made at this time
 //! - `named/<name>`: a [`Named`], which keeps one backup longer than others
+//! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
 //!
 //! The manifest is written last, so a backup is either whole or does not exist. A later backup uses the objects of the
 //! earlier ones again and adds what is new. Times are milliseconds since 1970 with 15 digits.

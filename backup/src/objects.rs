@@ -126,6 +126,19 @@ impl Objects {
         }
     }
 
+    /// Records that a store with another log was refused after this backup. Once retention has
+    /// deleted the start of that log, the two can no longer be compared.
+    pub(crate) async fn mark_conflict(&self, newest: &Manifest) -> Result<(), Error> {
+        if !self.has_conflict(newest).await? {
+            self.put(&conflict_marker(newest), Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn has_conflict(&self, newest: &Manifest) -> Result<bool, Error> {
+        Ok(self.find(&conflict_marker(newest)).await?.is_some())
+    }
+
     /// The backup with this name.
     pub async fn named(&self, name: &str) -> Result<Option<Named>, Error> {
         let object = format!("{NAMED}/{name}");
@@ -239,6 +252,10 @@ impl Objects {
         names.retain(|name| Manifest::time_of(name).is_some());
         Ok(names)
     }
+}
+
+fn conflict_marker(newest: &Manifest) -> String {
+    format!("conflicts/{:015}", newest.time)
 }
 
 /// Address that machines of AWS ask for their role if there are no other credentials.

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, since};
 use crate::{Error, Objects, plan};
 
 /// Result of [`prune`].
@@ -13,6 +13,16 @@ pub struct Pruned {
 /// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they use. Backups with a name
 /// remain until their own time is over.
 pub async fn prune(from: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned, Error> {
+    prune_from(from, 0, since_ms, now_ms).await
+}
+
+/// The same, but backups and objects from before `first_ms` are left alone.
+pub(crate) async fn prune_from(
+    from: &Objects,
+    first_ms: i64,
+    since_ms: i64,
+    now_ms: i64,
+) -> Result<Pruned, Error> {
     let mut named = BTreeSet::new();
     for name in from.names().await? {
         match from.named(&name).await? {
@@ -22,7 +32,8 @@ pub async fn prune(from: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned,
             one => named.extend(one.map(|one| one.manifest)),
         }
     }
-    let names = from.manifests(None).await?;
+    let mut names = from.manifests(None).await?;
+    names.retain(|name| Manifest::time_of(name) >= Some(first_ms));
     let times: Vec<i64> = names
         .iter()
         .filter_map(|name| Manifest::time_of(name))
@@ -42,7 +53,8 @@ pub async fn prune(from: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned,
     for name in &old {
         from.delete(name).await?;
     }
-    let objects = from.list("objects", None).await?;
+    let mut objects = from.list("objects", None).await?;
+    objects.retain(|name| since(name) >= Some(first_ms));
     let unused = plan::unused(objects.iter().map(String::as_str), &remains, &manifests);
     for name in &unused {
         from.delete(name).await?;

@@ -349,24 +349,91 @@ async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
     assert_eq!(rig.restore(None).await.unwrap(), (0, 100, 100));
 }
 
-#[tokio::test]
-async fn a_new_log_of_the_same_broker_is_saved_beside_the_old_one() {
+/// An empty store whose backup directory has two backups of another log, with 25 and 50 messages.
+async fn empty_successor() -> Rig {
     let mut old = Rig::new();
-    old.send(50);
-    old.back_up(100_000).await;
+    for at in [100_000, 200_000] {
+        old.send(25);
+        old.back_up(at).await;
+    }
     let mut new = Rig::new();
-    new.clock.0.store(150_000, Ordering::Relaxed);
-    new.send(20);
-    (new.objects, new.memory) = (old.objects.clone(), old.memory.clone());
-    new.source = Source::new(new.dir.path().join("store"), None).begins_anew();
-    new.back_up(110_000).await;
-    assert_eq!(new.restore(None).await.unwrap(), (0, 20, 20));
-    assert_eq!(new.restore(Some(100_000)).await.unwrap(), (0, 50, 50));
-    // The other broker is still there, so this is a mistake.
-    old.source = old.source.begins_anew();
-    old.send(10);
-    let error = old.source.back_up(&old.objects, 200_000).await.unwrap_err();
-    assert!(matches!(error, Error::OtherLog { .. }), "{error}");
+    new.clock.0.store(250_000, Ordering::Relaxed);
+    (new.objects, new.memory) = (old.objects, old.memory);
+    new
+}
+
+/// Lets the log grow, deletes all its files but the last, and starts a new backup process.
+fn expire_log(rig: &mut Rig) {
+    rig.send(100);
+    let root = rig.dir.path().join("store");
+    for file in 0..rig.store.written() / SEGMENT {
+        fs::remove_file(root.join(format!("commitlog/{:020}", file * SEGMENT))).unwrap();
+    }
+    rig.source = Source::new(root, None);
+}
+
+#[tokio::test]
+async fn backups_of_another_log_are_neither_hidden_nor_pruned() {
+    let mut rig = empty_successor().await;
+    let is_refused = async |rig: &mut Rig| {
+        let result = rig.source.back_up(&rig.objects, 300_000).await;
+        rig.source
+            .prune(&rig.objects, 900_000, 900_000)
+            .await
+            .unwrap();
+        assert_eq!(list(&rig.objects).await.unwrap(), [100_000, 200_000]);
+        assert_eq!(rig.restore(None).await.unwrap(), (0, 50, 50));
+        matches!(result, Err(Error::OtherLog { .. }))
+    };
+    assert!(
+        !is_refused(&mut rig).await,
+        "an empty store may be a copy in progress"
+    );
+    for messages in [1, 60] {
+        rig.send(messages);
+        assert!(is_refused(&mut rig).await);
+    }
+    expire_log(&mut rig);
+    assert!(is_refused(&mut rig).await);
+
+    // The user moves the old backups away.
+    for name in rig.names().await {
+        rig.memory.delete(&name).await.unwrap();
+    }
+    rig.back_up(400_000).await;
+    assert_eq!(rig.restore(None).await.unwrap().1, 161);
+}
+
+#[tokio::test]
+async fn backups_before_a_gap_or_a_truncation_are_pruned_only_on_request() {
+    let mut gap = empty_successor().await;
+    expire_log(&mut gap);
+    let mut truncated = Rig::new();
+    truncated.send(25);
+    truncated.back_up(100_000).await;
+    let half = truncated.store.written();
+    truncated.send(25);
+    truncated.back_up(200_000).await;
+    truncated.store.truncate_to(half).unwrap();
+
+    for mut rig in [gap, truncated] {
+        for at in [300_000, 400_000] {
+            rig.send(30);
+            rig.back_up(at).await;
+        }
+        rig.source
+            .prune(&rig.objects, 900_000, 900_000)
+            .await
+            .unwrap();
+        assert_eq!(
+            list(&rig.objects).await.unwrap(),
+            [100_000, 200_000, 400_000]
+        );
+        assert_eq!(rig.restore(Some(200_000)).await.unwrap(), (0, 50, 50));
+        prune(&rig.objects, 900_000, 900_000).await.unwrap();
+        assert_eq!(list(&rig.objects).await.unwrap(), [400_000]);
+        assert!(verify(&rig.objects, None).await.unwrap().faults.is_empty());
+    }
 }
 
 #[tokio::test]

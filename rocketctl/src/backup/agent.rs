@@ -93,6 +93,12 @@ struct Known {
     error: Option<String>,
     /// Whether the last backup failed.
     failed: bool,
+    /// It failed because the directory has backups of another log. Only the user can resolve that.
+    conflict: bool,
+    /// Where the backups are.
+    url: String,
+    /// [`backup::Created::copied`] of the last attempt.
+    copied: Option<u64>,
     /// When the last attempt began.
     began: Option<Instant>,
     names: BTreeMap<String, Asked>,
@@ -113,8 +119,23 @@ impl Known {
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit = i64::try_from((2 * self.every + LATE).as_millis()).unwrap_or(i64::MAX);
         let is_late = now_ms - self.saved.unwrap_or(self.since) > limit;
-        let unknown = || "the first backup is not complete yet".to_owned();
-        is_late.then(|| self.error.clone().unwrap_or_else(unknown))
+        let unknown = || match self.copied {
+            Some(_) => format!(
+                "{} contains the backup of a longer log than this broker has",
+                self.url
+            ),
+            None => "the first backup is not complete yet".to_owned(),
+        };
+        (is_late || self.conflict).then(|| self.error.clone().unwrap_or_else(unknown))
+    }
+
+    /// Records an attempt without an error. A store that has less than its backup counts as saved
+    /// only while it catches up.
+    fn record_success(&mut self, began_ms: i64, copied: Option<u64>) {
+        if copied.is_none() || copied != self.copied {
+            self.saved = Some(began_ms);
+        }
+        self.copied = copied;
     }
 }
 
@@ -238,16 +259,13 @@ pub(super) async fn run(args: &CreateArgs, to: Objects, every: Duration) -> Resu
     {
         let mut known = shared.known.lock();
         (known.every, known.since) = (every, now_ms());
+        known.url.clone_from(&args.to);
     }
     if let Some(address) = args.listen {
         serve(address, shared.clone())?;
     }
-    let source = Source::new(args.store.clone(), args.commit_log.clone());
     let mut agent = Agent {
-        source: match args.sidecar {
-            true => source.begins_anew(),
-            false => source,
-        },
+        source: Source::new(args.store.clone(), args.commit_log.clone()),
         to,
         keep: args.keep,
         pruned: None,
@@ -305,6 +323,7 @@ impl Agent {
     async fn round(&mut self) -> bool {
         let made = self.back_up().await;
         let failed = made.is_err();
+        let conflict = matches!(made, Err(Error::OtherLog { .. }));
         let error = match made {
             Ok(()) => self.prune().await.err().map(|e| ("old backups remain", e)),
             Err(error) => Some(("no backup, will try again", error)),
@@ -318,13 +337,14 @@ impl Agent {
         known.failures += u64::from(error.is_some());
         known.error = error;
         known.failed = failed;
+        known.conflict = conflict;
         known.error.is_none()
     }
 
     async fn prune(&mut self) -> Result<(), Error> {
         let is_due = self.pruned.is_none_or(|at| at.elapsed() >= PRUNE_EVERY);
         if let Some(keep) = self.keep.filter(|_| is_due) {
-            backup::prune(&self.to, before(keep), now_ms()).await?;
+            self.source.prune(&self.to, before(keep), now_ms()).await?;
             self.pruned = Some(Instant::now());
         }
         Ok(())
@@ -339,11 +359,11 @@ impl Agent {
         let failed_before = {
             let mut known = self.shared.known.lock();
             known.uploaded += created.uploaded;
-            known.saved = Some(began);
+            known.record_success(began, created.copied);
             known.error.is_some()
         };
         report(&created, failed_before);
-        if created.copies {
+        if created.copied.is_some() {
             return Ok(());
         }
         for (name, wish, _) in asked.into_iter().filter(|(.., rest)| rest.is_zero()) {
@@ -427,6 +447,19 @@ mod tests {
         assert_eq!(known.overdue(1_660_001).unwrap(), "no bucket");
         known.saved = Some(1_100_000);
         assert_eq!(known.overdue(1_700_000), None);
+    }
+
+    #[test]
+    fn a_store_that_stays_behind_its_backup_is_reported() {
+        let mut state = Known {
+            url: "s3://b/pod".to_owned(),
+            ..Known::default()
+        };
+        state.record_success(0, Some(0));
+        state.record_success(700_000, Some(0));
+        assert!(state.overdue(700_000).unwrap().contains("s3://b/pod"));
+        state.record_success(700_000, Some(4_096));
+        assert_eq!(state.overdue(700_000), None);
     }
 
     #[test]

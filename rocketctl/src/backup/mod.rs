@@ -57,8 +57,7 @@ pub(crate) struct CreateArgs {
     /// Serve metrics on this address, and let others ask for backups with a name
     #[arg(long, value_name = "ADDRESS:PORT", requires = "every", hide = true)]
     listen: Option<SocketAddr>,
-    /// The folder is for this broker alone, so another log is saved beside the old one. And when this process is told to
-    /// stop, wait for the end of the broker and make a last backup
+    /// When this process is told to stop, wait for the end of the broker and make a last backup
     #[arg(long = "last", requires = "every", hide = true)]
     sidecar: bool,
 }
@@ -272,13 +271,13 @@ async fn create(args: &CreateArgs) -> Result<()> {
     report(&created, true);
     if let Some(name) = &args.name {
         ensure!(
-            !created.copies,
+            created.copied.is_none(),
             "there is no backup {name}: the broker is still copying its log, or is a new one with the folder of another"
         );
         source.name(&to, name, "", None).await?;
     }
     if let Some(keep) = args.keep {
-        backup::prune(&to, before(keep), now_ms()).await?;
+        source.prune(&to, before(keep), now_ms()).await?;
     }
     Ok(())
 }

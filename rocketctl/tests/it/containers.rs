@@ -231,3 +231,17 @@ fn console_container_works_with_users_and_tls() {
         );
     }
 }
+
+#[test]
+fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
+    let (f, spec) = (Fixture::new(), json!({"mode": "single-master"}));
+    let pod = broker_pod(&spec);
+    store_message(&f, &spec, "old");
+    drop(back_up(&f, &pod));
+    fs::remove_dir_all(mount(&f, &pod, "data")).unwrap();
+    store_message(&f, &spec, "new");
+    // The operator copies this response into the condition Degraded.
+    let report = format!("bucket/default/{POD} contains the backup of another log");
+    ContainerProcess::start(&f, &pod, BACKUP).expect("GET /backups", "", &report);
+    assert_eq!(restore(&f, &spec), ["old"]);
+}
