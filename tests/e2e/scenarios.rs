@@ -774,7 +774,36 @@ async fn a_broken_object_stops_no_other(space: Space) -> Result<()> {
             &json!({"spec": {"broker": {"config": {"listenPort": null, "brokerName": null}}}}),
         )
         .await?;
-    space.ready("broken").await.map(drop)
+    space.ready("broken").await?;
+    a_wrong_tag_leaves_the_broker_running(&space).await
+}
+
+/// The only name server of `demo` gets an image that does not exist, so its broker turns unready.
+async fn a_wrong_tag_leaves_the_broker_running(space: &Space) -> Result<()> {
+    let before = lives(&space.pods("demo", "broker").await?);
+    let image = json!({"tag": "no-such-tag", "pullPolicy": "Never"});
+    space
+        .patch("demo", &json!({"spec": {"image": image}}))
+        .await?;
+    until("the operator to see the unready broker", async || {
+        let message = condition(&space.get("demo").await?, "Ready", "False")?;
+        ensure!(
+            message.contains("ErrImageNeverPull")
+                && message.contains("demo-broker-0-0 is not ready"),
+            "{message}"
+        );
+        Ok(())
+    })
+    .await?;
+    space
+        .patch("demo", &json!({"spec": {"image": null}}))
+        .await?;
+    space.ready("demo").await?;
+    ensure!(
+        lives(&space.pods("demo", "broker").await?) == before,
+        "the broker was restarted"
+    );
+    Ok(())
 }
 
 async fn a_deleted_cluster_leaves_only_what_it_should(space: Space) -> Result<()> {

@@ -8,6 +8,7 @@
 //! Order of a rolling restart:
 //! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair them. But if a pod of
 //!    the same kind is unhealthy *with* the new settings, no other pod restarts, so that a bad change stops at one pod.
+//!    Brokers also wait for healthy name servers: without one they are unready, yet still serve.
 //! 2. Name servers, then one broker group after the other. Within a group: brokers that are behind, then slaves and
 //!    followers from the highest ordinal down, and the master last. An elected leader is last even if it is not ready.
 //!
@@ -629,6 +630,8 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
     let mut at_once: Option<Restart> = None;
     // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready pods.
     let mut broken: Option<Restart> = None;
+    // A pod whose server runs while another of its containers fails.
+    let mut failing_sidecar: Option<(Component, Restart)> = None;
     let mut unwell: Option<(Component, Restart)> = None;
     let mut name_server: Option<Restart> = None;
     let mut brokers: Vec<Candidate> = Vec::new();
@@ -643,6 +646,7 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
     let mut at_risk: Option<String> = None;
     // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would spread the problem.
     let mut new_and_not_well: Vec<Component> = Vec::new();
+    let mut name_servers_healthy = true;
 
     let (pods, groups) = roll_order(cluster, observed);
     for wanted in pods {
@@ -654,6 +658,7 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
         } else {
             is_well(observed, &wanted, group)
         };
+        name_servers_healthy &= wanted.component != Component::NameServer || well.is_ok();
         let Some(pod) = observed.pod(name).filter(|pod| !pod.terminating) else {
             on_its_way = on_its_way.or(well.err().map(|unwell| unwell.why));
             continue;
@@ -710,6 +715,9 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
             revision,
         };
         match well.map_err(|unwell| unwell.still) {
+            Err(Still::Nothing) if pod.trouble.is_some() && pod.server.is_some() => {
+                failing_sidecar.get_or_insert((wanted.component, restart));
+            }
             Err(Still::Nothing) if pod.trouble.is_some() => {
                 broken.get_or_insert(restart);
             }
@@ -741,8 +749,11 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
             }
         }
     }
-    let unwell = unwell
+    let unwell = failing_sidecar
+        .into_iter()
+        .chain(unwell)
         .filter(|(component, _)| !new_and_not_well.contains(component))
+        .find(|(component, _)| *component == Component::NameServer || name_servers_healthy)
         .map(|(_, restart)| restart);
     roll.restart = if at_once.is_some() {
         at_once

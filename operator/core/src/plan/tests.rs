@@ -149,6 +149,88 @@ fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
 }
 
 #[test]
+fn unready_brokers_keep_running_while_the_new_name_server_does_not() {
+    for mode in [
+        "single-master",
+        "multi-master",
+        "2m-2s-async",
+        "2m-2s-sync",
+        "dledger",
+    ] {
+        // Without a reason, the pod is still pulling its image or waits for a volume.
+        for trouble in [
+            None,
+            Some("ImagePullBackOff"),
+            Some("CrashLoopBackOff"),
+            Some("Unschedulable"),
+        ] {
+            let cluster = cluster(json!({"mode": mode, "nameServer": {"replicas": 1}}));
+            let mut observed = with_copies(&cluster);
+            new_image(&mut observed);
+            for pod in &mut observed.pods {
+                pod.ready = false;
+            }
+            let name_server = pod(&mut observed, "demo-namesrv-0");
+            name_server.revision = Some("r2".to_owned());
+            name_server.trouble = trouble.map(str::to_owned);
+            name_server.server = None;
+            assert_eq!(
+                restart(&plan(&cluster, &observed)),
+                None,
+                "{mode} {trouble:?}"
+            );
+
+            // The user corrects the spec.
+            for set in &mut observed.stateful_sets {
+                set.status.as_mut().unwrap().update_revision = Some("r3".to_owned());
+            }
+            assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-namesrv-0"));
+        }
+    }
+}
+
+#[test]
+fn a_bad_image_stops_at_one_of_the_brokers_whose_sidecars_fail() {
+    let cluster = multi_master();
+    let mut observed = healthy(&cluster);
+    new_image(&mut observed);
+    for name in ["demo-broker-0-0", "demo-broker-1-0"] {
+        let broker = pod(&mut observed, name);
+        broker.ready = false;
+        broker.trouble = Some("CrashLoopBackOff".to_owned());
+    }
+    assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-0"));
+    let first = pod(&mut observed, "demo-broker-0-0");
+    first.revision = Some("r2".to_owned());
+    first.server = None;
+    assert_eq!(restart(&plan(&cluster, &observed)), None);
+    // A broker that does not run has nothing to lose.
+    pod(&mut observed, "demo-broker-1-0").server = None;
+    assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-1-0"));
+}
+
+#[test]
+fn a_change_that_repairs_failing_sidecars_reaches_all_brokers() {
+    for mode in ["2m-2s-sync", "dledger"] {
+        let cluster = cluster(json!({"mode": mode}));
+        let mut observed = with_copies(&cluster);
+        new_image(&mut observed);
+        for pod in observed
+            .pods
+            .iter_mut()
+            .filter(|p| p.name.contains("broker"))
+        {
+            (pod.ready, pod.trouble) = (false, Some("CrashLoopBackOff".to_owned()));
+        }
+        while let Some(restart) = plan(&cluster, &observed).restart {
+            let pod = pod(&mut observed, &restart.pod);
+            (pod.ready, pod.trouble, pod.revision) = (true, None, Some("r2".to_owned()));
+        }
+        assert!(plan(&cluster, &observed).is_settled(), "{mode}");
+    }
+}
+
+#[test]
 fn brokers_that_lost_their_name_servers_are_not_rolled_one_after_the_other() {
     let cluster = multi_master();
     let mut observed = healthy(&cluster);
