@@ -1709,7 +1709,8 @@ spec:
                       lostBrokerGroups:
                         description: |-
                           Broker groups (broker-2) whose master is gone for good. They are removed without it, and consumers lose what they
-                          have not read there. A group whose master answers is removed as usual.
+                          have not read there. The master must have been absent for five minutes. An entry no longer
+                          counts once its group has had a working master or was created again.
                         items:
                           maxLength: 255
                           minLength: 1

@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::jiff::Timestamp;
 
 use self::group::{Elected, Group, MAX_LAG_BYTES, behind};
 use self::scaling::{Inventory, Scaling, Unread};
@@ -53,6 +54,8 @@ pub use update::settings_version;
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
+    /// When it was observed.
+    pub now: Timestamp,
     /// Addresses for clients outside of the Kubernetes cluster.
     pub external: Addresses,
     /// StatefulSets of this cluster, including those that are no longer wanted.
@@ -419,6 +422,7 @@ pub fn plan(cluster: &ValidatedCluster, observed: &Observed) -> Plan {
     let held = !refusals.is_empty();
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
+    let wanted_groups = cluster.broker.groups;
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let staged = if held {
         stage::Staged::default()
@@ -436,6 +440,7 @@ pub fn plan(cluster: &ValidatedCluster, observed: &Observed) -> Plan {
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
+    scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
     let configure = dynamic::configure(&cluster, &mut objects, observed);
     let roll = roll(&cluster, &objects, observed);

@@ -170,6 +170,7 @@ impl Read {
             .collect();
         let pods = &self.pods;
         let mut observed = Observed {
+            now: super::status::now().0,
             name_server_ip: broker_ips.get(&names::name_server(&cluster.name)).cloned(),
             pods: pods
                 .iter()

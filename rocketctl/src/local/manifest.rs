@@ -191,6 +191,12 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
         let why = "all clients on this computer reach the brokers' own addresses";
         warnings.push(format!("spec.access has no effect here: {why}"));
     }
+    if !std::mem::take(&mut cluster.broker.scale_in.lost_broker_groups).is_empty() {
+        let why = "a local group is removed only while its master runs";
+        warnings.push(format!(
+            "spec.broker.scaleIn.lostBrokerGroups has no effect here: {why}"
+        ));
+    }
     let console = cluster.console.take();
     if console.as_ref().is_some_and(|c| c.ingress.is_some()) {
         let why = "browsers on this computer reach the console at its own address";

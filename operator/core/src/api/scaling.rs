@@ -21,7 +21,8 @@ pub struct ScaleInSpec {
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_topics: Vec<String>,
     /// Broker groups (broker-2) whose master is gone for good. They are removed without it, and consumers lose what they
-    /// have not read there. A group whose master answers is removed as usual.
+    /// have not read there. The master must have been absent for five minutes. An entry no longer
+    /// counts once its group has had a working master or was created again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub lost_broker_groups: Vec<String>,

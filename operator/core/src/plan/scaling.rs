@@ -13,12 +13,15 @@
 //! Until then, a larger number in the spec opens the group again. The StatefulSet of a closed group has a note, so
 //! nothing else has to be remembered.
 
+pub(super) mod lost;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Observed, Replication, together};
+use self::lost::{Entry, MIN_ABSENCE_SECONDS};
+use super::{Observed, together};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::build::{ANNOTATION_CLOSED, ONLY_READ, PERMISSION, names};
 use crate::topics::{FIFO, MESSAGE_TYPE};
@@ -422,7 +425,6 @@ impl Decides<'_> {
     fn leave(&mut self, group: i32) {
         let name = self.name(group);
         let own = self.master_of(group);
-        let is_gone = own.is_err() && !self.may_have_a_master(group);
         let told = own.and_then(|own| {
             let stay = self.all_of(0..self.wanted)?;
             match stay.is_empty() {
@@ -442,8 +444,12 @@ impl Decides<'_> {
             waiting: None,
             remedy: None,
         };
-        let lost = &self.cluster.broker.scale_in.lost_broker_groups;
-        if is_gone && lost.contains(&name) {
+        let entry = lost::entry(self.cluster, self.observed, group);
+        let absent_since = lost::absent_since(self.cluster, self.observed, group);
+        let is_gone = absent_since.is_some_and(|since| {
+            self.observed.now.duration_since(since).as_secs() >= MIN_ABSENCE_SECONDS
+        });
+        if is_gone && entry == Entry::Current {
             if is_closed {
                 self.remove(group, &mut scale_in);
             } else {
@@ -457,10 +463,14 @@ impl Decides<'_> {
         let ((from, own), stay) = match told {
             Ok(told) => told,
             Err(why) => {
-                scale_in.waiting = Some(why);
-                scale_in.remedy = is_gone.then(|| {
-                    format!("start the master again; if it is gone for good, name {name} in spec.broker.scaleIn.lostBrokerGroups: then the group is removed, and consumers lose what they have not read there")
+                scale_in.waiting = Some(match absent_since.map(|_| entry) {
+                    Some(Entry::Current) => format!(
+                        "{why}; it is given up after {} minutes without a master",
+                        MIN_ABSENCE_SECONDS / 60
+                    ),
+                    _ => why,
                 });
+                scale_in.remedy = absent_since.and_then(|_| lost::remedy(entry, &name));
                 self.scaling.scale_in = Some(scale_in);
                 return;
             }
@@ -506,17 +516,6 @@ impl Decides<'_> {
         self.cluster.broker.closed.remove(&group);
         self.cluster.broker.groups = group;
         scale_in.step = ScaleInStep::Removing;
-    }
-
-    /// Whether a ready pod may be the master of a group that has not told its topics. It may serve clients although it does
-    /// not answer the operator.
-    fn may_have_a_master(&self, group: i32) -> bool {
-        let mut pods = self.observed.pods.iter();
-        pods.any(|pod| {
-            let says = pod.server.as_ref().map(|server| &server.replication);
-            let is_slave = matches!(says, Some(Replication::Slave { .. }));
-            names::group_of(&pod.name) == Some(group) && pod.ready && !is_slave
-        })
     }
 
     /// A broker of the group that does not know yet that the group is closed.

@@ -194,6 +194,8 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     );
     let given_up = json!({"lostBrokerGroups": ["broker-1"]});
     fake.user_applies("demo", spec(1, given_up));
+    some_looks(&fake, &context).await;
+    backdate_absence(&fake, last);
     look(&fake, &context, "demo").await.unwrap();
     // For the user this is scaling, so the volumes stay.
     let set = fake.get("statefulsets", last).unwrap();
@@ -203,6 +205,46 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     assert_eq!(fake.get("statefulsets", last), None);
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+}
+
+/// Makes the recorded absence of a group's master a long one.
+fn backdate_absence(fake: &Fake, stateful_set: &str) {
+    fake.edit("statefulsets", stateful_set, |set| {
+        let since = &mut set["metadata"]["annotations"]["rocketcluster.io/master-absent-since"];
+        let (uid, _) = since.as_str().unwrap().split_once('/').unwrap();
+        *since = json!(format!("{uid}/2020-01-01T00:00:00Z"));
+    });
+}
+
+#[tokio::test]
+async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
+    for mode in ["multi-master", "2m-2s-sync", "dledger"] {
+        let spec = |groups| {
+            let mut spec = with_groups(mode, groups);
+            spec["broker"]["scaleIn"] = json!({"lostBrokerGroups": ["broker-1"]});
+            spec
+        };
+        let (fake, context) = running(spec(2)).await;
+        unread(&fake, 1, "billing", 48, true);
+        fake.user_applies("demo", spec(1));
+        some_looks(&fake, &context).await;
+        let last = "demo-broker-1";
+        for pod in fake
+            .names("pods")
+            .iter()
+            .filter(|pod| pod.starts_with(last))
+        {
+            fake.remove("pods", pod);
+        }
+        look(&fake, &context, "demo").await.unwrap();
+        assert!(fake.get("statefulsets", last).is_some(), "{mode}");
+        backdate_absence(&fake, last);
+        some_looks(&fake, &context).await;
+        assert!(fake.get("statefulsets", last).is_some(), "{mode}");
+        unread(&fake, 1, "billing", 0, true);
+        settle(&fake, &context, "demo").await;
+        assert_eq!(fake.get("statefulsets", last), None);
+    }
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::jiff::SignedDuration;
 use serde_json::{Value, json};
 
 use super::*;
@@ -366,16 +367,95 @@ fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
     assert_eq!(removal(&waits), (ScaleInStep::MovingTopics, 3));
     let remedy = waits.scaling.scale_in.unwrap().remedy.unwrap();
     assert!(remedy.contains("lostBrokerGroups"), "{remedy}");
+    assert!(!is_removed_after(0, &given_up, &mut seen));
+    assert!(!is_removed_after(
+        MIN_ABSENCE_SECONDS - 1,
+        &given_up,
+        &mut seen
+    ));
     // First its StatefulSet is told to keep the volumes.
-    let closes = plan(&given_up, &seen);
+    let closes = reconcile_after(1, &given_up, &mut seen);
     assert_eq!(removal(&closes), (ScaleInStep::Removing, 3));
     assert!(closes.cluster.broker.closed.contains_key(&2));
-    let mut sets = seen.stateful_sets.iter_mut();
-    let set = sets.find(|set| set.metadata.name.as_deref() == Some("demo-broker-2"));
-    let annotations = set.unwrap().metadata.annotations.get_or_insert_default();
-    annotations.insert(
-        ANNOTATION_CLOSED.to_owned(),
-        Closed::Leaving.as_str().to_owned(),
+    let removes = reconcile_after(0, &given_up, &mut seen);
+    assert_eq!(removal(&removes), (ScaleInStep::Removing, 2));
+}
+
+/// Advances the clock, plans, and applies the StatefulSets.
+fn reconcile_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut Observed) -> Plan {
+    seen.now += SignedDuration::from_secs(seconds);
+    for set in &mut seen.stateful_sets {
+        set.metadata.uid.get_or_insert_with(|| "first".to_owned());
+    }
+    let next = plan(cluster, seen);
+    seen.stateful_sets.clone_from(&next.objects.stateful_sets);
+    next
+}
+
+fn is_removed_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut Observed) -> bool {
+    removal(&reconcile_after(seconds, cluster, seen)).0 == ScaleInStep::Removing
+}
+
+fn with_lost_entry(count: i32) -> ValidatedCluster {
+    groups(
+        count,
+        json!({"scaleIn": {"lostBrokerGroups": ["broker-1"]}}),
+    )
+}
+
+#[test]
+fn an_entry_that_is_older_than_the_loss_gives_up_no_group() {
+    let healthy = observed(&groups(2, json!({})), &[&[], &[]]);
+    let not_created_yet = observed(&groups(1, json!({})), &[&[]]);
+    for mut seen in [healthy, not_created_yet] {
+        reconcile_after(0, &with_lost_entry(2), &mut seen);
+        seen.pods.retain(|pod| pod.name != "demo-broker-1-0");
+        let smaller = with_lost_entry(1);
+        for seconds in [0, 10 * MIN_ABSENCE_SECONDS] {
+            assert!(!is_removed_after(seconds, &smaller, &mut seen));
+        }
+        let remedy = plan(&smaller, &seen)
+            .scaling
+            .scale_in
+            .unwrap()
+            .remedy
+            .unwrap();
+        assert!(remedy.contains("add it again"), "{remedy}");
+        assert!(!is_removed_after(0, &groups(1, json!({})), &mut seen));
+        assert!(is_removed_after(0, &smaller, &mut seen));
+    }
+}
+
+#[test]
+fn only_an_uninterrupted_absence_of_this_groups_master_counts() {
+    let (smaller, given_up) = (groups(1, json!({})), with_lost_entry(1));
+    let mut absent = observed(&groups(2, json!({})), &[&[], &[]]);
+    let master = absent.pods.pop().unwrap();
+    reconcile_after(0, &smaller, &mut absent);
+
+    let mut returned = absent.clone();
+    returned.pods.push(master);
+    reconcile_after(1, &smaller, &mut returned);
+    returned.pods.pop();
+    let mut woken = absent.clone();
+    reconcile_after(
+        1,
+        &ValidatedCluster {
+            hibernated: true,
+            ..smaller
+        },
+        &mut woken,
     );
-    assert_eq!(removal(&plan(&given_up, &seen)), (ScaleInStep::Removing, 2));
+    let mut restored = absent.clone();
+    for set in &mut restored.stateful_sets {
+        set.metadata.uid = Some("second".to_owned());
+    }
+    for mut seen in [returned, woken, restored] {
+        assert!(!is_removed_after(MIN_ABSENCE_SECONDS, &given_up, &mut seen));
+    }
+    assert!(is_removed_after(
+        MIN_ABSENCE_SECONDS,
+        &given_up,
+        &mut absent
+    ));
 }
