@@ -604,6 +604,21 @@ struct Notes {
 const TOPICS: &str = "topics";
 const GROUPS: &str = "consumerGroups";
 const USERS: &str = "users";
+/// The key with the uid of the RocketCluster for which the names were recorded.
+const CLUSTER_UID: &str = "clusterUid";
+
+/// Whether the names in a ConfigMap were recorded for this RocketCluster, not for an earlier one
+/// of the same name. After a restore, a missing object may simply not have arrived yet.
+fn is_recorded_for(map: &ConfigMap, cluster: &RocketCluster) -> bool {
+    // Restore tools may rewrite owner references. They count only where an older operator wrote
+    // no uid.
+    let uid = map
+        .data
+        .as_ref()
+        .and_then(|data| data.get(CLUSTER_UID))
+        .or_else(|| map.owner_references().first().map(|owner| &owner.uid));
+    uid == cluster.metadata.uid.as_ref()
+}
 
 impl Notes {
     async fn read(context: &Context, cluster: &RocketCluster) -> Result<Self, Error> {
@@ -616,7 +631,10 @@ impl Notes {
             let kind = "ConfigMap".to_owned();
             return Err(Error::Foreign { kind, name });
         }
-        let written = found.and_then(|map| map.data).unwrap_or_default();
+        let written = found
+            .filter(|map| is_recorded_for(map, cluster))
+            .and_then(|map| map.data)
+            .unwrap_or_default();
         let lines = |key: &str| {
             let text = written.get(key).map_or("", String::as_str);
             text.lines().map(str::to_owned).collect()
@@ -660,12 +678,13 @@ impl Notes {
             (GROUPS, &self.groups),
             (USERS, &self.users),
         ];
+        // Empty lists are written, too: server-side apply keeps keys that a restore tool owns.
         let data: BTreeMap<String, String> = all
             .into_iter()
-            .filter(|(_, names)| !names.is_empty())
             .map(|(key, names)| (key.to_owned(), text(names)))
+            .chain(cluster.uid().map(|uid| (CLUSTER_UID.to_owned(), uid)))
             .collect();
-        if data == self.written {
+        if data == self.written || self.is_empty() && self.written.is_empty() {
             return Ok(());
         }
         let name = names::noted_topics(&cluster.name_any());

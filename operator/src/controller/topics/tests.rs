@@ -435,3 +435,72 @@ async fn a_secret_of_somebody_else_is_not_used() {
         Ok(false)
     );
 }
+
+const DELETION_LIST: &str = "demo-rocketmq-topics";
+
+#[tokio::test]
+async fn nothing_is_deleted_while_restored_objects_arrive() {
+    let spec = json!({"cluster": "demo", "whenDeleted": "Delete"});
+    let objects = [
+        ("rocketconsumergroups", "billing", spec.clone()),
+        ("rockettopics", "orders", spec),
+        ("rocketusers", "shop", json!({"cluster": "demo"})),
+    ];
+    // Restore tools drop owner references, keep them, or rewrite them.
+    for owner in [None, Some("uid-of-demo"), Some("restored")] {
+        let (old, memory, before) = world();
+        with_users(&old, &before).await;
+        for (plural, name, spec) in &objects {
+            apply(&old, plural, name, spec.clone());
+        }
+        again(&old, &before).await.unwrap();
+        let all = memory.has("a");
+
+        let (fake, ..) = world();
+        fake.edit("rocketclusters", "demo", |o| {
+            o["metadata"]["uid"] = json!("restored")
+        });
+        let mut map = old.get("configmaps", DELETION_LIST).unwrap();
+        match owner {
+            Some(uid) => map["metadata"]["ownerReferences"][0]["uid"] = json!(uid),
+            None => map["metadata"]["ownerReferences"] = json!([]),
+        }
+        fake.insert("configmaps", map);
+        let after = shared(&fake, &memory);
+        with_users(&fake, &after).await;
+        for (plural, name, spec) in &objects {
+            again(&fake, &after).await.unwrap();
+            assert_eq!(memory.has("a"), all, "{owner:?}, before {name}");
+            apply(&fake, plural, name, spec.clone());
+            again(&fake, &after).await.unwrap();
+        }
+
+        // The restored objects take their topics, groups and users along as usual.
+        for (plural, name, _) in &objects {
+            fake.remove(plural, name);
+        }
+        again(&fake, &after).await.unwrap();
+        assert_eq!(memory.has("a"), ["admin=null"]);
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
+    for (owner, remaining) in [("uid-of-demo", 0), ("earlier", 1)] {
+        let (fake, memory, shared) = world();
+        apply(
+            &fake,
+            "rockettopics",
+            "orders",
+            json!({"cluster": "demo", "whenDeleted": "Delete"}),
+        );
+        again(&fake, &shared).await.unwrap();
+        fake.edit("configmaps", DELETION_LIST, |map| {
+            map["data"] = json!({"topics": "orders"});
+            map["metadata"]["ownerReferences"][0]["uid"] = json!(owner);
+        });
+        fake.remove("rockettopics", "orders");
+        again(&fake, &shared).await.unwrap();
+        assert_eq!(memory.has("a").len(), remaining, "{owner}");
+    }
+}
