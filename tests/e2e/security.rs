@@ -18,34 +18,53 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
     let topic = |name| object("RocketTopic", name, json!({"cluster": "demo"}));
     let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"]});
     let user = object("RocketUser", "shop", spec);
-    let all = [demo, topic("orders"), topic("salaries"), user];
+    let all = [demo, topic("orders"), topic("salaries"), user.clone()];
     space.apply(&list(&all)).await?;
     let clients = space.clients(None).await?;
     space.ready("demo").await?;
-    until("user and topic", async || {
-        let user = space.get::<RocketUser>("shop").await?;
-        is_as_asked(user.metadata.generation, user.status)?;
+    until("the topic", async || {
         let topic = space.get::<RocketTopic>("salaries").await?;
         is_as_asked(topic.metadata.generation, topic.status)
     })
     .await?;
 
-    let secret = space.get::<Secret>("shop-rocketmq-user").await?;
-    let data = secret.data.context("no data")?;
-    let text = |key: &str| -> Result<String> {
-        let value = data.get(key).with_context(|| format!("no {key}"))?;
-        Ok(String::from_utf8(value.0.clone())?)
-    };
-    let options = [
-        "-Dtls.enable=true".to_owned(),
-        format!("-Drocketcluster.accessKey={}", text("username")?),
-        format!("-Drocketcluster.secretKey={}", text("password")?),
-    ];
+    let options = client_options(&space).await?;
     let signed = clients.with(&options);
     signed.exchange_java(JAVA[1], NAMESRV, "orders").await?;
     let said = clients.refused(NAMESRV, "orders").await?;
     ensure!(said.contains("not signed"), "{said}");
     let said = signed.refused(NAMESRV, "salaries").await?;
     ensure!(said.contains("permission"), "{said}");
+
+    // A user that is created again has another password.
+    space.kubectl(&["delete", "rocketuser", "shop"]).await?;
+    space.apply(&user).await?;
+    let renewed = client_options(&space).await?;
+    ensure!(renewed != options, "the user has its old password");
+    signed.refused(NAMESRV, "orders").await?;
+    clients
+        .with(&renewed)
+        .produce(NAMESRV, "orders", 10)
+        .await?;
     Ok(())
+}
+
+/// Waits for the RocketUser `shop`, and returns the options of a Java client with its Secret.
+async fn client_options(space: &Space) -> Result<[String; 3]> {
+    until("the user", async || {
+        let user = space.get::<RocketUser>("shop").await?;
+        is_as_asked(user.metadata.generation, user.status)
+    })
+    .await?;
+    let secret = space.get::<Secret>("shop-rocketmq-user").await?;
+    let data = secret.data.context("no data")?;
+    let text = |key: &str| -> Result<String> {
+        let value = data.get(key).with_context(|| format!("no {key}"))?;
+        Ok(String::from_utf8(value.0.clone())?)
+    };
+    Ok([
+        "-Dtls.enable=true".to_owned(),
+        format!("-Drocketcluster.accessKey={}", text("username")?),
+        format!("-Drocketcluster.secretKey={}", text("password")?),
+    ])
 }

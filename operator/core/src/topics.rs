@@ -294,6 +294,13 @@ pub fn first_user(secret: &str, name: &str, password: &str) -> Declaration {
 }
 
 impl Declaration {
+    /// Whether the operator has applied this very object to the brokers, according to its status.
+    pub fn was_applied(&self) -> bool {
+        self.status
+            .as_ref()
+            .is_some_and(|status| status.broker_groups.is_some())
+    }
+
     /// Adds the password of a user.
     pub fn set_password(&mut self, password: &str) {
         self.settings.insert(PASSWORD.to_owned(), password.into());
@@ -571,7 +578,11 @@ pub fn status(
     if let Some(problem) = &declaration.problem {
         let ready = Says::new(READY, false, "SecretNotUsable", problem);
         let stalled = Says::new(STALLED, true, "SecretNotUsable", problem);
-        return with(declaration, vec![ready, stalled], None, now);
+        // The object keeps its right to the password that the brokers have.
+        let groups = declaration
+            .was_applied()
+            .then(|| format!("0/{}", brokers.len()));
+        return with(declaration, vec![ready, stalled], groups, now);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {

@@ -294,20 +294,27 @@ impl Secrets<'_> {
                 name: name.to_owned(),
             });
         }
-        let patch = Patch::Merge(json!({"data": bytes(data)}));
-        let params = PatchParams {
-            field_manager: Some(FIELD_MANAGER.to_owned()),
-            ..PatchParams::default()
-        };
-        let changed = self.api.patch(name, &params, &patch).await;
-        changed.during(|| format!("change Secret {name}"))?;
-        tracing::info!(
-            namespace = self.validated.namespace,
-            name,
-            "changed a Secret"
-        );
-        Ok(())
+        patch(&self.api, name, &ObjectMeta::default(), data).await
     }
+}
+
+/// Sets these keys and metadata in a Secret.
+pub(super) async fn patch(
+    api: &Api<Secret>,
+    name: &str,
+    metadata: &ObjectMeta,
+    data: &Data,
+) -> Result<(), Error> {
+    let patch = Patch::Merge(json!({"metadata": metadata, "data": bytes(data)}));
+    let params = PatchParams {
+        field_manager: Some(FIELD_MANAGER.to_owned()),
+        ..PatchParams::default()
+    };
+    api.patch(name, &params, &patch)
+        .await
+        .during(|| format!("change Secret {name}"))?;
+    tracing::info!(namespace = api.namespace(), name, "changed a Secret");
+    Ok(())
 }
 
 /// The content of a Secret, if it exists.

@@ -268,6 +268,8 @@ struct Objects {
     of_cluster: Vec<Declaration>,
     /// Whether an object in the namespace cannot be read. It may belong to this cluster, so nothing may be deleted.
     some_unreadable: bool,
+    /// The uids of all objects in the namespace that are not being deleted, of any cluster.
+    live_uids: BTreeSet<String>,
 }
 
 impl Objects {
@@ -286,6 +288,9 @@ where
     let found = found.during(|| format!("list {}", K::plural(&())))?;
     let mut objects = Objects::default();
     for object in found.items {
+        if object.meta().deletion_timestamp.is_none() {
+            objects.live_uids.extend(object.uid());
+        }
         match object.0 {
             Ok(declared) if declared.cluster() == cluster => {
                 // Its topic goes as if the object were gone already.

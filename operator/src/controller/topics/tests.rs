@@ -504,3 +504,100 @@ async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
         assert_eq!(memory.has("a").len(), remaining, "{owner}");
     }
 }
+
+const USER_SECRET: &str = "billing-rocketmq-user";
+
+/// A cluster with the RocketUser `billing`.
+async fn world_with_user() -> (Fake, Arc<Memory>, Arc<Shared>) {
+    let (fake, memory, shared) = world();
+    with_users(&fake, &shared).await;
+    apply(&fake, "rocketusers", "billing", json!({"cluster": "demo"}));
+    again(&fake, &shared).await.unwrap();
+    (fake, memory, shared)
+}
+
+/// The password in a Secret, which all brokers must have, too.
+fn effective_password(fake: &Fake, memory: &Memory, secret: &str) -> String {
+    let secret = fake.get("secrets", secret).expect("the Secret exists");
+    let data = secrets::contents(&serde_json::from_value(secret).unwrap());
+    for table in memory.tables.lock().unwrap().values() {
+        assert_eq!(table[&data["username"]]["password"], data["password"]);
+    }
+    data["password"].clone()
+}
+
+#[tokio::test]
+async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
+    for object in ["billing", "renamed"] {
+        for (collected, reconciled) in [(true, true), (true, false), (false, true), (false, false)]
+        {
+            let (fake, memory, shared) = world_with_user().await;
+            let old = effective_password(&fake, &memory, USER_SECRET);
+            fake.remove("rocketusers", "billing");
+            if collected {
+                fake.remove("secrets", USER_SECRET);
+            }
+            if reconciled {
+                again(&fake, &shared).await.unwrap();
+            }
+            let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
+            apply(&fake, "rocketusers", object, spec);
+            fake.edit("rocketusers", object, |o| {
+                o["metadata"]["uid"] = json!("second")
+            });
+            again(&fake, &shared).await.unwrap();
+            assert_eq!(ready(&fake, "rocketusers", object), "True AsAsked");
+            assert_ne!(
+                effective_password(&fake, &memory, USER_SECRET),
+                old,
+                "{object} {collected} {reconciled}"
+            );
+            let secret = fake.get("secrets", USER_SECRET).unwrap();
+            assert_eq!(secret["metadata"]["ownerReferences"][0]["uid"], "second");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_password_takes_effect_however_often_the_cluster_is_reconciled() {
+    for secret in [USER_SECRET, "demo-rocketmq-admin"] {
+        let (fake, memory, shared) = world_with_user().await;
+        fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
+        for _ in 0..2 {
+            tokio::time::advance(users::AGE / 2).await;
+            again(&fake, &shared).await.unwrap();
+        }
+        assert_eq!(effective_password(&fake, &memory, secret), "new");
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_is_created_again_uses_its_own_admin_password() {
+    let (fake, memory, shared) = world_with_user().await;
+    let secret = "demo-rocketmq-admin";
+    fake.edit("rocketclusters", "demo", |o| {
+        o["metadata"]["uid"] = json!("second")
+    });
+    fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
+    again(&fake, &shared).await.unwrap();
+    assert_eq!(effective_password(&fake, &memory, secret), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_secret_gets_its_password_back_after_an_outage_of_the_brokers() {
+    let (fake, memory, shared) = world_with_user().await;
+    let password = effective_password(&fake, &memory, USER_SECRET);
+    fake.remove("secrets", USER_SECRET);
+    tokio::time::advance(users::AGE).await;
+    memory
+        .away
+        .lock()
+        .unwrap()
+        .extend(["a", "b"].map(str::to_owned));
+    for _ in 0..2 {
+        again(&fake, &shared).await.unwrap();
+    }
+    memory.away.lock().unwrap().clear();
+    again(&fake, &shared).await.unwrap();
+    assert_eq!(effective_password(&fake, &memory, USER_SECRET), password);
+}

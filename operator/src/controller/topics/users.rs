@@ -15,14 +15,17 @@ use tokio::time::Instant;
 
 use super::{Objects, Shared, masters};
 use crate::controller::secrets;
-use crate::error::Error;
+use crate::error::{During, Error};
 
 /// A Secret is read again after this time, because there is no watch on Secrets.
-const AGE: Duration = Duration::from_secs(120);
+pub(super) const AGE: Duration = Duration::from_secs(120);
 /// Limit of remembered Secrets. When it is reached, all are forgotten and read once more.
 const MAX_REMEMBERED: usize = 100_000;
+/// The kind that owns the Secret of a user.
+const OWNER_KIND: &str = "RocketUser";
 
-/// The Secrets of users as they were read last, by namespace and name.
+/// The Secrets of users as they were read last, by the uid of the object that uses them and their
+/// name. An object that is created again has another uid.
 #[derive(Default)]
 pub(crate) struct Passwords(Mutex<HashMap<(String, String), (Instant, Data)>>);
 
@@ -56,32 +59,33 @@ pub(super) async fn add_passwords(
         let Some(secret) = user.secret.clone() else {
             continue;
         };
-        let key = (namespace.clone(), secret.clone());
+        let key = (user.uid.clone().unwrap_or_default(), secret.clone());
         let read = match context.passwords.last(&key) {
-            Some(known) => Ok(known),
-            None => of_user(shared, &api, cluster, user, &secret).await,
+            Some(cached) => Ok(cached),
+            None => of_user(shared, &api, cluster, user, &secret, &users.live_uids)
+                .await
+                .and_then(|data| check(&secret, user, &data).map(|()| data))
+                .inspect(|data| context.passwords.keep(key, data)),
         };
-        let usable = read.and_then(|data| check(&secret, user, &data).map(|()| data));
-        match usable {
-            Ok(data) => {
-                user.set_password(&data[PASSWORD]);
-                context.passwords.keep(key, &data);
-            }
+        match read {
+            Ok(data) => user.set_password(&data[PASSWORD]),
             Err(error) if error.is_refusal() => user.problem = Some(error.to_string()),
             Err(error) => return Err(error),
         }
     }
     let secret = names::admin_secret(&name);
-    let key = (namespace, secret.clone());
+    let key = (cluster.uid().unwrap_or_default(), secret.clone());
     let first = match context.passwords.last(&key) {
-        Some(known) => Some(known),
-        None => secrets::read(&api, &secret).await?,
+        Some(cached) => Some(cached),
+        // The other controller makes this one, and reports what is wrong with it.
+        None => secrets::read(&api, &secret)
+            .await?
+            .filter(|data| secrets::check_user(&secret, data).is_ok())
+            .inspect(|data| context.passwords.keep(key, data)),
     };
-    // The other controller makes this one, and reports what is wrong with it.
-    if let Some(data) = first.filter(|data| secrets::check_user(&secret, data).is_ok()) {
+    if let Some(data) = first {
         let first = first_user(&secret, &data[USERNAME], &data[PASSWORD]);
         users.of_cluster.push(first);
-        context.passwords.keep(key, &data);
     }
     Ok(())
 }
@@ -92,9 +96,17 @@ async fn of_user(
     cluster: &RocketCluster,
     user: &Declaration,
     secret: &str,
+    live_uids: &BTreeSet<String>,
 ) -> Result<Data, Error> {
-    if let Some(found) = secrets::read(api, secret).await? {
-        return Ok(found);
+    let found = api
+        .get_opt(secret)
+        .await
+        .during(|| format!("read Secret {secret}"))?;
+    if let Some(found) = found
+        .as_ref()
+        .filter(|found| !is_leftover(found, live_uids))
+    {
+        return Ok(secrets::contents(found));
     }
     let cluster_name = cluster.name_any();
     let labels = [
@@ -103,7 +115,7 @@ async fn of_user(
     ];
     let owner = user.uid.clone().map(|uid| OwnerReference {
         api_version: format!("{GROUP}/{VERSION}"),
-        kind: "RocketUser".to_owned(),
+        kind: OWNER_KIND.to_owned(),
         name: user.object.clone(),
         uid,
         controller: Some(true),
@@ -117,24 +129,29 @@ async fn of_user(
         ..ObjectMeta::default()
     };
     let mut data = security::user(&user.name, secrets::random()?);
-    // If somebody has deleted the Secret, applications still use the password that the brokers have.
-    match password(shared, cluster, &user.name).await {
-        Ok(Some(password)) => {
-            data.insert(PASSWORD.to_owned(), password);
-        }
-        Err(why) if was_created(user) => {
+    // If somebody has deleted the Secret, applications still use the password that the brokers
+    // have. A new object never inherits it: deleting its predecessor has revoked it.
+    if user.was_applied() {
+        let current = password(shared, cluster, &user.name).await.map_err(|why| {
             let problem = format!("it is gone, and no broker tells its password: {why}");
-            return Err(secrets::unusable(secret, &problem));
-        }
-        Ok(None) | Err(_) => {}
+            secrets::unusable(secret, &problem)
+        })?;
+        data.extend(current.map(|password| (PASSWORD.to_owned(), password)));
     }
-    secrets::create(api, metadata, secrets::BASIC, data).await
+    let Some(leftover) = found else {
+        return secrets::create(api, metadata, secrets::BASIC, data).await;
+    };
+    let metadata = ObjectMeta {
+        resource_version: leftover.resource_version(),
+        ..metadata
+    };
+    secrets::patch(api, secret, &metadata, &data).await?;
+    Ok(data)
 }
 
-/// Whether the brokers have had this user.
-fn was_created(user: &Declaration) -> bool {
-    let status = user.status.as_ref();
-    status.is_some_and(|status| status.broker_groups.is_some())
+/// Whether a Secret belongs to a deleted RocketUser and only awaits garbage collection.
+fn is_leftover(secret: &Secret, live_uids: &BTreeSet<String>) -> bool {
+    matches!(secret.owner_references(), [owner] if owner.kind == OWNER_KIND && !live_uids.contains(&owner.uid))
 }
 
 /// The password that the brokers have for a user. An error if none has one and not all were asked.
