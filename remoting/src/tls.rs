@@ -21,6 +21,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector, rustls};
 use tokio_util::sync::CancellationToken;
 
+pub use self::certificates::verify_mutual;
 pub use self::settings::{ClientAuth, Error, Files, Mode, Settings};
 use self::stream::Socket;
 pub use self::stream::{Encrypted, Stream};

@@ -70,6 +70,15 @@ pub(crate) struct Global {
         value_name = "FOLDER"
     )]
     tls_folder: Option<PathBuf>,
+    /// File with a second CA to trust, while the servers move from one to the other
+    #[arg(
+        long,
+        global = true,
+        env = "ROCKETCTL_TLS_EXTRA_CA",
+        value_name = "FILE",
+        hide = true
+    )]
+    tls_extra_ca: Option<PathBuf>,
     /// File with accessKey and secretKey, to sign requests (default: $ROCKETMQ_HOME/conf/tools.yml if it exists)
     #[arg(
         long,
@@ -111,6 +120,9 @@ impl Global {
                 set("tls.client.certPath", &file("tls.crt"));
                 set("tls.client.keyPath", &file("tls.key"));
             }
+        }
+        if let Some(file) = &self.tls_extra_ca {
+            set("tls.extraTrustCertPath", &file.display().to_string());
         }
         let (settings, warnings) = tls::Settings::read(self.tls_config.as_deref(), &options)?;
         // A file of a server may enforce TLS there. This says nothing about this call.

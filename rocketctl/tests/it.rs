@@ -3,6 +3,8 @@
 
 #[path = "it/containers.rs"]
 mod containers;
+#[path = "it/tls.rs"]
+mod tls;
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;

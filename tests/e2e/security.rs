@@ -1,12 +1,16 @@
 //! Clusters with users and TLS.
 
 use anyhow::{Context as _, Result, ensure};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::jiff::Timestamp;
 use operator_core::api::{RocketTopic, RocketUser};
+use operator_core::build::tls_of;
+use operator_core::security;
+use operator_core::validate::{Defaults, validate};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{Space, until};
+use crate::kubernetes::{Space, condition, until};
 use crate::scenarios::{NAMESRV, cluster};
 use crate::topics::{is_as_asked, list, object};
 
@@ -42,6 +46,8 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
     let renewed = client_options(&space).await?;
     ensure!(renewed != options, "the user has its old password");
     signed.refused(NAMESRV, "orders").await?;
+
+    change_tls_secret(&space).await?;
     clients
         .with(&renewed)
         .produce(NAMESRV, "orders", 10)
@@ -67,4 +73,29 @@ async fn client_options(space: &Space) -> Result<[String; 3]> {
         format!("-Drocketcluster.accessKey={}", text("username")?),
         format!("-Drocketcluster.secretKey={}", text("password")?),
     ])
+}
+
+/// The cluster moves to a Secret with another authority, which arrives after the new spec.
+async fn change_tls_secret(space: &Space) -> Result<()> {
+    let patch = json!({"spec": {"security": {"tls": {"secretName": "mine"}}}});
+    let demo = validate(&space.patch("demo", &patch).await?, &Defaults::default())?;
+    until("the missing Secret to be reported", async || {
+        condition(&space.get("demo").await?, "Degraded", "True")
+    })
+    .await?;
+    let now = Timestamp::now().as_second();
+    let data = security::certificate(&demo, &security::authority("demo", now)?, now)?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mine"}, "stringData": data});
+    space.apply(&secret).await?;
+    let mut always_checked = true;
+    until("all pods to use only the new Secret", async || {
+        let pods = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
+        let used: Vec<_> = pods.iter().map(|pod| tls_of(pod.spec.as_ref()?)).collect();
+        always_checked &= used.iter().flatten().all(|tls| tls.checks);
+        ensure!(used.iter().all(|tls| *tls == demo.security.tls), "{used:?}");
+        condition(&space.get("demo").await?, "Progressing", "False")
+    })
+    .await?;
+    ensure!(always_checked, "a server did not check its peers");
+    Ok(())
 }

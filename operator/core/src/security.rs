@@ -1,7 +1,8 @@
 //! Users, permissions and TLS: what the servers of a cluster use now, and the content of the Secrets with it.
 //!
 //! Every step from one setting to the next must leave all servers able to reach each other while some of them already
-//! have the new setting. So servers check each other's certificates only when all of them have one of the same authority.
+//! have the new setting. So servers check each other's certificates only when all of them have one, and
+//! they trust a new authority before the first of them presents its certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -84,6 +85,8 @@ impl Signs {
 pub struct Tls {
     /// The Secret with its certificates.
     pub secret: String,
+    /// Another Secret whose authority it trusts, while the cluster moves from one to the other.
+    pub extra_ca: Option<String>,
     /// Whether it checks the certificates of the other servers.
     pub checks: bool,
     /// Whether it refuses clients without TLS.
@@ -94,6 +97,54 @@ impl Tls {
     /// Whether clients without TLS are refused.
     pub fn enforces(&self) -> bool {
         self.mode == SecurityMode::Enforcing
+    }
+
+    /// Whether the server accepts peers with the certificate of this Secret.
+    fn accepts(&self, secret: &str) -> bool {
+        !self.checks || self.secret == secret || self.extra_ca.as_deref() == Some(secret)
+    }
+
+    /// The step between no TLS and TLS: the server has its certificate, and requires none.
+    fn unchecked(&self) -> Self {
+        Self {
+            secret: self.secret.clone(),
+            extra_ca: None,
+            checks: false,
+            mode: SecurityMode::Permissive,
+        }
+    }
+
+    /// The next step to `wanted`. Once servers check peers, only a spec without TLS ends that.
+    fn towards(wanted: Option<&Self>, pods: &[ObservedPod]) -> Option<Self> {
+        let running: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
+        let checking = running.iter().find(|tls| tls.checks);
+        let Some(wanted) = wanted else {
+            return checking.map(|tls| tls.unchecked());
+        };
+        let other_secrets: BTreeSet<&String> = running
+            .iter()
+            .map(|tls| &tls.secret)
+            .filter(|secret| **secret != wanted.secret)
+            .collect();
+        if checking.is_none() && (running.len() < pods.len() || !other_secrets.is_empty()) {
+            return Some(wanted.unchecked());
+        }
+        // First all servers trust both authorities, then they present the new certificate, then
+        // they drop the old authority.
+        let (secret, extra_ca) = match Vec::from_iter(other_secrets)[..] {
+            [] => (&wanted.secret, None),
+            [old] if running.iter().all(|tls| tls.accepts(&wanted.secret)) => {
+                (&wanted.secret, Some(old))
+            }
+            [old] => (old, Some(&wanted.secret)),
+            // An interrupted change: the servers agree on one of its two Secrets first.
+            [first, second, ..] => (first, Some(second)),
+        };
+        Some(Self {
+            secret: secret.clone(),
+            extra_ca: extra_ca.cloned(),
+            ..wanted.clone()
+        })
     }
 }
 
@@ -116,6 +167,7 @@ impl Security {
                     .secret_name
                     .clone()
                     .unwrap_or_else(|| names::tls_secret(cluster)),
+                extra_ca: None,
                 checks: true,
                 mode: asked.mode,
             }),
@@ -133,29 +185,7 @@ impl Security {
 /// What the servers should use for now, on the way to what the spec asks for.
 pub fn now(cluster: &ValidatedCluster, observed: &Observed) -> Security {
     let wanted = &cluster.security;
-    let only_has = |secret: &String| Tls {
-        secret: secret.clone(),
-        checks: false,
-        mode: SecurityMode::Permissive,
-    };
-    let of_pods = || observed.pods.iter().map(|pod| pod.tls.as_ref());
-    let is_wanted = |secret: &String| wanted.tls.as_ref().is_some_and(|tls| tls.secret == *secret);
-    // These servers accept only certificates of the authority that they know.
-    let strict = of_pods()
-        .flatten()
-        .find(|tls| tls.checks && !is_wanted(&tls.secret));
-    let tls = match (strict, &wanted.tls) {
-        (Some(old), _) => Some(only_has(&old.secret)),
-        (None, None) => None,
-        (None, Some(new)) => {
-            let all_have_it = of_pods().all(|tls| tls.is_some_and(|tls| tls.secret == new.secret));
-            Some(if all_have_it {
-                new.clone()
-            } else {
-                only_has(&new.secret)
-            })
-        }
-    };
+    let tls = Tls::towards(wanted.tls.as_ref(), &observed.pods);
     // Until no broker refuses requests without a user, all servers and the operator need theirs.
     let enforced = observed.pods.iter().any(|pod| pod.enforces_users);
     let passing = enforced.then_some(SecurityMode::Permissive);
@@ -368,6 +398,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::build::tls_of;
     use crate::fixtures::{cluster, healthy};
     use crate::plan::plan;
 
@@ -410,13 +441,58 @@ mod tests {
             roll(&permissive, &mut observed),
             format!("{own} true Permissive")
         );
-        // Another authority, and then none.
-        let other = with(json!({"secretName": "other"}));
-        assert_eq!(roll(&other, &mut observed), has(own));
-        assert_eq!(roll(&other, &mut observed), has("other"));
-        assert_eq!(roll(&other, &mut observed), "other true Permissive");
-        assert_eq!(roll(&plain, &mut observed), has("other"));
+        assert_eq!(roll(&plain, &mut observed), has(own));
         assert_eq!(roll(&plain, &mut observed), "none");
+    }
+
+    /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each,
+    /// all servers must enforce TLS, check their peers and accept each other.
+    fn restart_pods(cluster: &ValidatedCluster, observed: &mut Observed, limit: usize) -> usize {
+        for restarts in 0..limit {
+            let set = plan(cluster, observed).objects.stateful_sets.remove(0);
+            let next = tls_of(&set.spec.unwrap().template.spec.unwrap());
+            let Some(pod) = observed.pods.iter_mut().find(|pod| pod.tls != next) else {
+                assert_eq!(next, cluster.security.tls);
+                return restarts;
+            };
+            pod.tls = next;
+            let all: Vec<&Tls> = observed
+                .pods
+                .iter()
+                .map(|pod| pod.tls.as_ref().unwrap())
+                .collect();
+            for tls in &all {
+                assert!(tls.checks && tls.enforces(), "{tls:?}");
+                assert!(all.iter().all(|peer| tls.accepts(&peer.secret)), "{all:?}");
+            }
+        }
+        limit
+    }
+
+    #[test]
+    fn no_step_to_another_secret_is_weaker_than_the_spec() {
+        let specs = [None, Some("a"), Some("z")]
+            .map(|name| with(json!({"mode": "Enforcing", "secretName": name})));
+        for (from, to) in [(0, 1), (1, 0), (1, 2)] {
+            let mut observed = healthy(&specs[from]);
+            let pods = observed.pods.len();
+            for _ in 0..3 * pods {
+                assert_eq!(restart_pods(&specs[to], &mut observed, 1), 1);
+                // The user may go back, or on to a third Secret, at any point.
+                for spec in &specs {
+                    assert!(restart_pods(spec, &mut observed.clone(), 5 * pods) <= 4 * pods);
+                }
+            }
+            assert_eq!(restart_pods(&specs[to], &mut observed, 1), 0);
+        }
+    }
+
+    #[test]
+    fn servers_keep_checking_as_long_as_the_spec_has_tls() {
+        let enforcing = with(json!({"mode": "Enforcing"}));
+        let mut observed = healthy(&enforcing);
+        observed.pods[0].tls = None;
+        assert_eq!(now(&enforcing, &observed), enforcing.security);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::api::{
     SecurityMode, StorageSpec, UpdatesSpec,
 };
 use crate::asked::Asked;
-use crate::build::security::VOLUME;
+use crate::build::security::TLS_VOLUMES;
 use crate::build::{BACKUP, RESTORE, names};
 use crate::keys;
 use crate::security::Security;
@@ -796,9 +796,11 @@ fn check_security(
         ("spec.console.pod", console),
     ] {
         let mut volumes = pod.into_iter().flat_map(|pod| &pod.volumes);
-        if volumes.any(|volume| volume.name == VOLUME) {
-            let sentence =
-                format!("with spec.security.tls, the name {VOLUME} belongs to the operator");
+        if let Some(volume) = volumes.find(|volume| TLS_VOLUMES.contains(&volume.name.as_str())) {
+            let sentence = format!(
+                "with spec.security.tls, the name {} belongs to the operator",
+                volume.name
+            );
             problems.add(format!("{path}.volumes"), sentence);
         }
     }

@@ -153,19 +153,44 @@ impl Secrets<'_> {
         };
         let tls = match &now.tls {
             Some(tls) => {
-                let Some(data) = self.certificate(&tls.secret).await? else {
+                let Some(mut pem) = self.pem(&tls.secret, observed).await? else {
                     return Ok(None);
                 };
-                let text = |key: &str| data.get(key).cloned();
+                if let Some(secret) = &tls.extra_ca
+                    && let Some(extra) = self.pem(secret, observed).await?
+                {
+                    pem.trust = pem.trust.zip(extra.trust).map(|(a, b)| format!("{a}\n{b}"));
+                }
                 Some(Pem {
-                    certificate: text(security::CERTIFICATE).unwrap_or_default(),
-                    key: text(security::PRIVATE_KEY).unwrap_or_default(),
-                    trust: text(security::AUTHORITY).filter(|_| tls.checks),
+                    trust: pem.trust.filter(|_| tls.checks),
+                    ..pem
                 })
             }
             None => None,
         };
         Ok(Some(Identity { user, tls }))
+    }
+
+    /// The content of a TLS Secret. It is verified before the first server gets its certificate.
+    async fn pem(&self, secret: &str, observed: &Observed) -> Result<Option<Pem>, Error> {
+        let Some(mut data) = self.certificate(secret).await? else {
+            return Ok(None);
+        };
+        let pem = Pem {
+            certificate: data.remove(security::CERTIFICATE).unwrap_or_default(),
+            key: data.remove(security::PRIVATE_KEY).unwrap_or_default(),
+            trust: data.remove(security::AUTHORITY),
+        };
+        let is_in_use = observed
+            .pods
+            .iter()
+            .filter_map(|pod| pod.tls.as_ref())
+            .any(|tls| tls.secret == secret);
+        if !is_in_use {
+            tls::verify_mutual(&pem, observed.now.as_second())
+                .map_err(|error| unusable(secret, &error))?;
+        }
+        Ok(Some(pem))
     }
 
     /// The user of brokers, console and operator. While it changes, the brokers know both.

@@ -1,7 +1,9 @@
 //! Reads certificates and keys, and decides which certificates of the other side are valid.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
@@ -73,7 +75,8 @@ fn server_for(
                 SERVER_KEYS.trust,
                 "tls.server.authClient=true or tls.server.authPeers=true",
             ))?;
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots(path)?, provider);
+            let roots = roots(path, settings.server.extra_trust.as_ref())?;
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
             let verifier = match asked {
                 ClientAuth::Require => verifier,
                 _ => verifier.allow_unauthenticated(),
@@ -104,7 +107,10 @@ pub(super) fn client(settings: &Settings) -> Result<Loaded<ClientConfig>, Error>
                 CLIENT_KEYS.trust,
                 "tls.client.authServer=true",
             ))?;
-            Some((roots(path)?, path.as_path()))
+            Some((
+                roots(path, settings.client.extra_trust.as_ref())?,
+                path.as_path(),
+            ))
         }
         false => None,
     };
@@ -125,6 +131,46 @@ pub(super) fn client_of(texts: &Pem) -> Result<Loaded<ClientConfig>, Error> {
         None => None,
     };
     client_with(Some(identity), trust)
+}
+
+/// Checks that servers which share this certificate, key and authority accept each other at `now`
+/// (seconds since 1970). Each of them is both a server and a client.
+pub fn verify_mutual(texts: &Pem, now: i64) -> Result<(), Error> {
+    client_of(texts)?;
+    let (path, ca_path) = (Path::new("tls.crt"), Path::new("ca.crt"));
+    let chain = certificates_in(path, texts.certificate.as_bytes())?;
+    let roots = roots_in(
+        ca_path,
+        texts.trust.as_deref().unwrap_or_default().as_bytes(),
+    )?;
+    let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider())
+        .build()
+        .map_err(|error| unusable(ca_path, error))?;
+    let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .build()
+        .map_err(|error| unusable(ca_path, error))?;
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
+    AnyName(servers)
+        .verify_server_cert(
+            &chain[0],
+            &chain[1..],
+            &Ipv4Addr::LOCALHOST.into(),
+            &[],
+            now,
+        )
+        .and_then(|_| clients.verify_client_cert(&chain[0], &chain[1..], now))
+        .map(drop)
+        .map_err(|error| match error {
+            // These messages contain the current time, so a status with them would never settle.
+            RustlsError::InvalidCertificate(
+                CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYetContext { .. },
+            ) => unusable(path, "it has expired or is not valid yet"),
+            error => unusable(
+                path,
+                format!("ca.crt must sign it for server and client authentication: {error}"),
+            ),
+        })
 }
 
 fn client_with(
@@ -215,8 +261,13 @@ fn certificates_in(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'stati
     }
 }
 
-fn roots(path: &PathBuf) -> Result<Arc<RootCertStore>, Error> {
-    roots_in(path, &read(path)?)
+fn roots(path: &PathBuf, extra: Option<&PathBuf>) -> Result<Arc<RootCertStore>, Error> {
+    let mut all = RootCertStore::empty();
+    for path in std::iter::once(path).chain(extra) {
+        all.roots
+            .extend_from_slice(&roots_in(path, &read(path)?)?.roots);
+    }
+    Ok(Arc::new(all))
 }
 
 fn roots_in(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, Error> {
@@ -469,6 +520,33 @@ impl ClientCertVerifier for Anybody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shared_certificate_must_be_valid_for_servers_and_clients() {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        let verify = |usages, now| {
+            let key = rcgen::KeyPair::generate().unwrap();
+            let mut params = rcgen::CertificateParams::new(["broker".to_owned()]).unwrap();
+            params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+            params.extended_key_usages = usages;
+            let certificate = params.self_signed(&key).unwrap().pem();
+            let texts = Pem {
+                trust: Some(certificate.clone()),
+                certificate,
+                key: key.serialize_pem(),
+            };
+            verify_mutual(&texts, now).map_err(|error| error.to_string())
+        };
+        let (in_2027, in_2033) = (1_800_000_000, 2_000_000_000);
+        verify(vec![ServerAuth, ClientAuth], in_2027).unwrap();
+        verify(vec![], in_2027).unwrap();
+        verify(vec![ServerAuth], in_2027).unwrap_err();
+        verify(vec![ClientAuth], in_2027).unwrap_err();
+        assert_eq!(
+            verify(vec![], in_2033).unwrap_err(),
+            "tls.crt: it has expired or is not valid yet"
+        );
+    }
 
     #[test]
     fn the_end_of_a_certificate_is_read() {

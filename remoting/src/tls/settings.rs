@@ -12,7 +12,7 @@ const FILE_KEY: &str = "tls.config.file";
 
 /// Keys that the original has and that have no effect here.
 const WITHOUT_EFFECT: [&str; 2] = ["tls.ciphers", "tls.protocols"];
-const KEYS: [&str; 16] = [
+const KEYS: [&str; 17] = [
     "tls.server.mode",
     "tls.enable",
     "tls.test.mode.enable",
@@ -27,6 +27,7 @@ const KEYS: [&str; 16] = [
     "tls.client.certPath",
     "tls.client.authServer",
     "tls.client.trustCertPath",
+    "tls.extraTrustCertPath",
     FILE_KEY,
     "tls.server.keyPassword",
 ];
@@ -60,13 +61,15 @@ pub struct Files {
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
     pub trust: Option<PathBuf>,
+    /// More of them, while one authority replaces another (RocketCluster's own key).
+    pub extra_trust: Option<PathBuf>,
     /// Whether certificates of the other side are checked.
     pub verifies: bool,
 }
 
 impl Files {
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        [&self.key, &self.certificate, &self.trust]
+        [&self.key, &self.certificate, &self.trust, &self.extra_trust]
             .into_iter()
             .flatten()
             .map(PathBuf::as_path)
@@ -230,6 +233,10 @@ impl Settings {
                 "tls.client.certPath" => settings.client.certificate = value.path(),
                 "tls.client.trustCertPath" => settings.client.trust = value.path(),
                 "tls.client.authServer" => settings.client.verifies = value.truth()?,
+                "tls.extraTrustCertPath" => {
+                    settings.server.extra_trust = value.path();
+                    settings.client.extra_trust = value.path();
+                }
                 FILE_KEY | "tls.server.keyPassword" | "tls.client.keyPassword" => {}
                 key if WITHOUT_EFFECT.contains(&key) => warnings.push(format!(
                     "{}: {key} has no effect: TLS 1.2 and 1.3 are served with their secure ciphers",

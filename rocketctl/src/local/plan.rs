@@ -12,7 +12,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
-    LABEL_COMPONENT, Objects, TLS_VOLUME, enforces_users, signs_of, tls_of,
+    LABEL_COMPONENT, Objects, TLS_VOLUMES, enforces_users, signs_of, tls_of,
 };
 use operator_core::plan::ObservedPod;
 use operator_core::security::{Signs, Tls};
@@ -537,7 +537,9 @@ fn mounts(
         let volume = spec.volumes.iter().flatten().find(|v| v.name == mount.name);
         let secret = volume.and_then(|volume| volume.secret.as_ref()?.secret_name.as_ref());
         // Other Secrets are not in files.
-        let secret = secret.filter(|name| mount.name == TLS_VOLUME && secrets.contains_key(*name));
+        let secret = secret.filter(|name| {
+            TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
+        });
         let can_be_a_folder = secret.is_some() || volume.is_some_and(can_be_a_folder);
         if !claims.contains(&mount.name.as_str()) && !can_be_a_folder {
             bail!(

@@ -121,6 +121,21 @@ impl Store<'_> {
                 format!("spec.security.tls names the Secret {name}: it must be in the same file")
             })?;
             security::check_certificate(&data).map_err(|why| unusable(name, &why))?;
+            // Only the last step is verified, beforehand: the old Secret may have expired.
+            if cluster
+                .security
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks)
+            {
+                let pem = Pem {
+                    certificate: data[security::CERTIFICATE].clone(),
+                    key: data[security::PRIVATE_KEY].clone(),
+                    trust: data.get(security::AUTHORITY).cloned(),
+                };
+                remoting::tls::verify_mutual(&pem, now)
+                    .map_err(|error| unusable(name, &error.to_string()))?;
+            }
             return self.keep(name, data).map(drop);
         }
         let of_authority = names::authority_secret(&cluster.name);
@@ -165,7 +180,9 @@ impl Store<'_> {
             }
         }
         if let Some(tls) = &cluster.security.tls {
-            self.certificate(cluster, &tls.secret, now)?;
+            for secret in std::iter::once(&tls.secret).chain(&tls.extra_ca) {
+                self.certificate(cluster, secret, now)?;
+            }
         }
         Ok(self.all)
     }
@@ -246,7 +263,10 @@ pub(crate) struct Access {
     /// The folder with the certificates, as for `--tls-folder`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tls: Option<PathBuf>,
-    /// All servers have a certificate of the authority in this folder.
+    /// The directory with a second authority, while the servers move from one to the other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extra_ca: Option<PathBuf>,
+    /// All servers have a certificate of one of these authorities.
     #[serde(default)]
     checks: bool,
 }
@@ -261,6 +281,11 @@ impl Access {
             user,
             admin: now.authentication.map(|_| of(names::admin_secret(name))),
             tls: now.tls.as_ref().map(|tls| of(tls.secret.clone())),
+            extra_ca: now
+                .tls
+                .as_ref()
+                .and_then(|tls| tls.extra_ca.clone())
+                .map(of),
             checks: now.tls.as_ref().is_some_and(|tls| tls.checks),
         }
     }
@@ -299,7 +324,12 @@ impl Access {
             );
         }
         if let (None, Some(folder)) = (&config.tls, &self.tls) {
-            let trust = self.checks.then(|| read(folder, security::AUTHORITY));
+            let trust = self.checks.then(|| {
+                std::iter::once(folder)
+                    .chain(&self.extra_ca)
+                    .map(|directory| Ok(read(directory, security::AUTHORITY)? + "\n"))
+                    .collect::<Result<String>>()
+            });
             config.tls = Some(Tls::of_pem(&Pem {
                 certificate: read(folder, security::CERTIFICATE)?,
                 key: read(folder, security::PRIVATE_KEY)?,

@@ -17,7 +17,7 @@ use super::*;
 const POD: &str = "demo-broker-0-0";
 const BUCKET: &str = "s3://bucket";
 
-fn validated(spec: &Value) -> ValidatedCluster {
+pub(super) fn validated(spec: &Value) -> ValidatedCluster {
     let object = json!({
         "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
         "metadata": {"name": "demo", "namespace": "default"}, "spec": spec,
@@ -244,4 +244,25 @@ fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
     let report = format!("bucket/default/{POD} contains the backup of another log");
     ContainerProcess::start(&f, &pod, BACKUP).expect("GET /backups", "", &report);
     assert_eq!(restore(&f, &spec), ["old"]);
+}
+
+#[test]
+fn console_container_trusts_both_authorities_while_the_secret_changes() {
+    let (f, mut spec) = (Fixture::new(), secure_spec());
+    f.up(&f.file(&spec.to_string()), &[]);
+    f.ok(&["topic", "create", "invoices"]);
+    let directory = f.data().join("default/demo/secrets/next");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("ca.crt"), &tls::certificate()["ca.crt"]).unwrap();
+
+    // The console has the new Secret already, and the servers still have the old one.
+    spec["console"] = json!({"signIn": false});
+    spec["security"]["tls"]["secretName"] = json!("next");
+    let mut cluster = validated(&spec);
+    cluster.security.tls.as_mut().unwrap().extra_ca = Some("demo-rocketmq-tls".to_owned());
+    ContainerProcess::start(&f, &console_pod(&cluster), "console").expect(
+        "GET /topics",
+        "",
+        "invoices",
+    );
 }

@@ -36,7 +36,7 @@ pub use config::{
     DYNAMIC_MARK, ONLY_READ, PERMISSION, broker_conf, broker_dynamic, config_hash,
     name_server_conf, raft_address, write_properties,
 };
-pub use security::{VOLUME as TLS_VOLUME, enforces_users, signs_of, tls_of};
+pub use security::{TLS_VOLUMES, enforces_users, signs_of, tls_of};
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;

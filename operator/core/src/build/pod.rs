@@ -124,7 +124,7 @@ fn container(pod: &Pod<'_>) -> Container {
             },
         ],
     };
-    mounts.extend(security::mount(pod.cluster, pod.component));
+    mounts.extend(security::volumes(pod.cluster, pod.component).map(|(_, mount)| mount));
     mounts.extend(pod.overrides.volume_mounts.iter().map(|mount| VolumeMount {
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
@@ -300,7 +300,7 @@ fn volumes(pod: &Pod<'_>) -> Vec<Volume> {
     if pod.component == Component::Broker {
         volumes.extend(backup::volume(pod.cluster));
     }
-    volumes.extend(security::volume(pod.cluster, pod.component));
+    volumes.extend(security::volumes(pod.cluster, pod.component).map(|(volume, _)| volume));
     volumes.extend(pod.overrides.volumes.iter().map(|volume| Volume {
         name: volume.name.clone(),
         config_map: volume.config_map.clone(),

@@ -13,9 +13,14 @@ use crate::security::{
 use crate::validate::ValidatedCluster;
 
 /// The volume with the certificates.
-pub const VOLUME: &str = "rocketmq-tls";
+const VOLUME: &str = "rocketmq-tls";
 /// Its path in a pod.
 const FOLDER: &str = "/etc/rocketmq-tls";
+/// The volume with the authority of [`Tls::extra_ca`], and its path in a pod.
+const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
+const EXTRA_CA_DIRECTORY: &str = "/etc/rocketmq-extra-ca";
+/// The names of all volumes with certificates.
+pub const TLS_VOLUMES: [&str; 2] = [VOLUME, EXTRA_CA_VOLUME];
 const ENFORCING: &str = "-Dtls.server.mode=enforcing";
 const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
 const CHECKING: &str = "-Dtls.server.authPeers=true";
@@ -60,6 +65,11 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
             file("client.trustCertPath", AUTHORITY),
             "-Dtls.client.authServer=true".to_owned(),
         ]);
+    }
+    if tls.extra_ca.is_some() {
+        arguments.push(format!(
+            "-Dtls.extraTrustCertPath={EXTRA_CA_DIRECTORY}/{AUTHORITY}"
+        ));
     }
     if tls.enforces() && cluster.security.requires_client_certificates {
         arguments.push("-Dtls.server.authClient=true".to_owned());
@@ -107,12 +117,19 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> V
             value_from: None,
         }));
     }
-    if component == Component::Console && tls(cluster, component).is_some() {
+    if component == Component::Console
+        && let Some(tls) = tls(cluster, component)
+    {
         variables.push(EnvVar {
             name: "ROCKETCTL_TLS_FOLDER".to_owned(),
             value: Some(FOLDER.to_owned()),
             value_from: None,
         });
+        variables.extend(tls.extra_ca.as_ref().map(|_| EnvVar {
+            name: "ROCKETCTL_TLS_EXTRA_CA".to_owned(),
+            value: Some(format!("{EXTRA_CA_DIRECTORY}/{AUTHORITY}")),
+            value_from: None,
+        }));
     }
     variables
 }
@@ -146,35 +163,45 @@ fn from_secret(cluster: &ValidatedCluster, number: i32, variable: &str, key: &st
     }
 }
 
-pub(super) fn mount(cluster: &ValidatedCluster, component: Component) -> Option<VolumeMount> {
-    tls(cluster, component).map(|_| VolumeMount {
-        name: VOLUME.to_owned(),
-        mount_path: FOLDER.to_owned(),
-        read_only: Some(true),
-        ..VolumeMount::default()
-    })
+/// The volumes with certificates, each with its mount.
+pub(super) fn volumes(
+    cluster: &ValidatedCluster,
+    component: Component,
+) -> impl Iterator<Item = (Volume, VolumeMount)> {
+    // The console has no business with the servers' key, unless it has to show a certificate itself.
+    let only_ca = component == Component::Console && !cluster.security.requires_client_certificates;
+    let tls = tls(cluster, component);
+    let own = tls.map(|tls| secret_volume(VOLUME, FOLDER, &tls.secret, only_ca));
+    let extra = tls
+        .and_then(|tls| tls.extra_ca.as_ref())
+        .map(|secret| secret_volume(EXTRA_CA_VOLUME, EXTRA_CA_DIRECTORY, secret, true));
+    own.into_iter().chain(extra)
 }
 
-pub(super) fn volume(cluster: &ValidatedCluster, component: Component) -> Option<Volume> {
-    // The console has no business with the servers' key, unless it has to show a certificate itself.
-    let only_authority =
-        component == Component::Console && !cluster.security.requires_client_certificates;
-    let items = only_authority.then(|| {
+fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume, VolumeMount) {
+    let items = only_ca.then(|| {
         vec![KeyToPath {
             key: AUTHORITY.to_owned(),
             path: AUTHORITY.to_owned(),
             mode: None,
         }]
     });
-    tls(cluster, component).map(|tls| Volume {
-        name: VOLUME.to_owned(),
+    let volume = Volume {
+        name: name.to_owned(),
         secret: Some(SecretVolumeSource {
-            secret_name: Some(tls.secret.clone()),
+            secret_name: Some(secret.to_owned()),
             items,
             ..SecretVolumeSource::default()
         }),
         ..Volume::default()
-    })
+    };
+    let mount = VolumeMount {
+        name: name.to_owned(),
+        mount_path: path.to_owned(),
+        read_only: Some(true),
+        ..VolumeMount::default()
+    };
+    (volume, mount)
 }
 
 /// Whether the broker in this pod refuses requests without a user.
@@ -199,14 +226,21 @@ pub fn signs_of(pod: &PodSpec) -> Option<Signs> {
 
 /// The certificates with which a server's pod was made.
 pub fn tls_of(pod: &PodSpec) -> Option<Tls> {
-    let mut volumes = pod.volumes.iter().flatten();
-    let volume = volumes.find(|volume| volume.name == VOLUME)?;
+    let secret_of = |name: &str| {
+        let volume = pod
+            .volumes
+            .iter()
+            .flatten()
+            .find(|volume| volume.name == name)?;
+        volume.secret.as_ref()?.secret_name.clone()
+    };
     let has = |option: &str| {
         let mut arguments = pod.containers.iter().flat_map(|c| c.args.iter().flatten());
         arguments.any(|argument| argument == option)
     };
     Some(Tls {
-        secret: volume.secret.as_ref()?.secret_name.clone()?,
+        secret: secret_of(VOLUME)?,
+        extra_ca: secret_of(EXTRA_CA_VOLUME),
         checks: has(CHECKING),
         mode: match has(ENFORCING) {
             true => SecurityMode::Enforcing,

@@ -152,3 +152,82 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
         }
     }
 }
+
+fn enforcing(secret: Option<&str>) -> Value {
+    secure(&json!({"mode": "Enforcing", "requireClientCertificates": true, "secretName": secret}))
+}
+
+/// A TLS Secret with an authority of its own, as the operator makes it for another cluster.
+async fn tls_secret(name: &str) -> Value {
+    let (other, _) = running(json!({"mode": "single-master", "security": {"tls": {}}})).await;
+    let data = other.get("secrets", "demo-rocketmq-tls").unwrap()["data"].take();
+    json!({"metadata": {"name": name, "namespace": "shop"}, "data": data})
+}
+
+#[tokio::test]
+async fn another_tls_secret_is_verified_before_any_pod_changes() {
+    let (fake, context) = running(enforcing(None)).await;
+    fake.user_applies("demo", enforcing(Some("mine")));
+    let (good, other) = (tls_secret("mine").await, tls_secret("other").await);
+    for (wrong_key, problem) in [
+        (None, "it does not exist"),
+        (Some(PRIVATE_KEY), "does not belong to the certificate"),
+        (Some(AUTHORITY), "ca.crt must sign it"),
+    ] {
+        if let Some(key) = wrong_key {
+            let mut secret = good.clone();
+            secret["data"][key] = other["data"][key].clone();
+            fake.insert("secrets", secret);
+        }
+        look(&fake, &context, "demo").await.unwrap_err();
+        let (_, reason, message) = condition(&fake, "demo", "Degraded");
+        assert_eq!(reason, "SecretNotUsable");
+        assert!(
+            message.contains("Secret mine") && message.contains(problem),
+            "{message}"
+        );
+        for write in &fake.state().writes {
+            assert!(write.starts_with("PATCH rocketclusters/"), "{write}");
+        }
+    }
+    fake.insert("secrets", good);
+    settle(&fake, &context, "demo").await;
+    assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+}
+
+#[tokio::test]
+async fn every_pod_enforces_tls_while_the_secret_changes() {
+    const MAX_RECONCILES: usize = 200;
+    let (fake, context) = running(enforcing(None)).await;
+    for name in ["first", "second"] {
+        fake.insert("secrets", tls_secret(name).await);
+    }
+    for name in [Some("first"), Some("second"), None] {
+        fake.user_applies("demo", enforcing(name));
+        let pod_specs = || {
+            fake.names("pods")
+                .into_iter()
+                .map(|pod| fake.get("pods", &pod).unwrap()["spec"].take())
+        };
+        for _ in 0..MAX_RECONCILES {
+            if look(&fake, &context, "demo").await.unwrap() == Action::requeue(CALM) {
+                break;
+            }
+            fake.tick();
+            for spec in pod_specs().map(|spec| spec.to_string()) {
+                for option in ["mode=enforcing", "authClient=true", "authPeers=true"] {
+                    assert!(spec.contains(option), "{option}: {spec}");
+                }
+            }
+        }
+        for spec in pod_specs() {
+            let tls = operator_core::build::tls_of(&serde_json::from_value(spec).unwrap()).unwrap();
+            assert_eq!(
+                (&*tls.secret, tls.extra_ca),
+                (name.unwrap_or("demo-rocketmq-tls"), None)
+            );
+        }
+    }
+    let state = fake.state();
+    assert_eq!((state.worst, state.violations.len()), (1, 0));
+}

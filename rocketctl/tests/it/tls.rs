@@ -1,0 +1,66 @@
+//! A local cluster moves from one TLS Secret to another.
+
+use operator_core::security::{self, AUTHORITY, Data};
+use serde_json::json;
+
+use super::*;
+
+/// The content of a TLS Secret with a new authority.
+pub(super) fn certificate() -> Data {
+    let cluster = containers::validated(&json!({"mode": "single-master"}));
+    let now = jiff::Timestamp::now().as_second();
+    security::certificate(
+        &cluster,
+        &security::authority(&cluster.name, now).unwrap(),
+        now,
+    )
+    .unwrap()
+}
+
+fn manifest(f: &Fixture, secret: Option<&str>, data: &Data) -> PathBuf {
+    let tls = json!({"mode": "Enforcing", "requireClientCertificates": true, "secretName": secret});
+    let spec = json!({
+        "mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"groups": 1},
+        "security": {"tls": tls},
+    });
+    let Some(name) = secret else {
+        return f.file(&spec.to_string());
+    };
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data});
+    f.file_with(&spec.to_string(), &secret.to_string())
+}
+
+#[test]
+fn tls_stays_enforced_while_the_secret_changes() {
+    let f = Fixture::new();
+    f.up(&manifest(&f, None, &Data::new()), &[]);
+    f.ok(&["send", "-t", "orders", "-m", "kept"]);
+
+    let mut mismatched = certificate();
+    mismatched.extend(certificate().remove_entry(AUTHORITY));
+    let file = manifest(&f, Some("first"), &mismatched);
+    let error = f.fails(1, &["up", "-d", "-f", file.to_str().unwrap()]);
+    assert!(
+        error.contains("nothing has changed") && error.contains("ca.crt must sign it"),
+        "{error}"
+    );
+
+    let (name_servers, without_tls) = (f.name_servers(), Fixture::new());
+    for secret in [Some("first"), Some("second"), None] {
+        let file = manifest(&f, secret, &certificate());
+        std::thread::scope(|scope| {
+            // It waits for each restarted broker, which is ready only if its peers accept it.
+            let change = scope.spawn(|| f.up(&file, &[]));
+            while !change.is_finished() {
+                without_tls.fails(1, &["topic", "list", "-n", &name_servers]);
+            }
+        });
+        assert_eq!(f.bodies("orders"), ["kept"], "{secret:?}");
+    }
+    // The authority of an earlier Secret is no longer in use.
+    let old = f.data().join("default/demo/secrets/second");
+    let current = f.data().join("default/demo/secrets/demo-rocketmq-tls");
+    std::fs::copy(current.join(AUTHORITY), old.join(AUTHORITY)).unwrap();
+    f.ok(&["topic", "list", "--tls-folder", current.to_str().unwrap()]);
+    f.fails(1, &["topic", "list", "--tls-folder", old.to_str().unwrap()]);
+}
