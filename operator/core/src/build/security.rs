@@ -35,10 +35,23 @@ const ENFORCING_USERS: [&str; 2] = [
 const SIGNS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 const KNOWS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 
-/// The certificates that a pod gets. The console needs none while servers also accept connections without TLS.
+/// The certificates that a pod gets. A read-only console needs none while servers also accept
+/// connections without TLS.
 fn tls(cluster: &ValidatedCluster, component: Component) -> Option<&Tls> {
     let tls = cluster.security.tls.as_ref();
-    tls.filter(|tls| component != Component::Console || tls.enforces())
+    tls.filter(|tls| {
+        component != Component::Console
+            || tls.enforces()
+            || tls.checks && console_allows_changes(cluster)
+    })
+}
+
+/// Name servers that check their peers accept changes only from clients with a certificate.
+fn console_allows_changes(cluster: &ValidatedCluster) -> bool {
+    cluster
+        .console
+        .as_ref()
+        .is_some_and(|console| console.allow_changes)
 }
 
 /// The options of a server.
@@ -169,7 +182,9 @@ pub(super) fn volumes(
     component: Component,
 ) -> impl Iterator<Item = (Volume, VolumeMount)> {
     // The console has no business with the servers' key, unless it has to show a certificate itself.
-    let only_ca = component == Component::Console && !cluster.security.requires_client_certificates;
+    let only_ca = component == Component::Console
+        && !cluster.security.requires_client_certificates
+        && !console_allows_changes(cluster);
     let tls = tls(cluster, component);
     let own = tls.map(|tls| secret_volume(VOLUME, FOLDER, &tls.secret, only_ca));
     let extra = tls

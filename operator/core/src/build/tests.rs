@@ -728,3 +728,30 @@ fn grpc_clients_outside_have_a_port_of_their_own() {
     let (service, on_host) = with(json!({"type": "HostPort"}));
     assert_eq!((service, on_host), (None, json!(8082)));
 }
+
+#[test]
+fn a_console_has_a_client_certificate_if_it_may_change_the_cluster() {
+    let whole = json!({"secretName": "demo-rocketmq-tls"});
+    let only_ca =
+        json!({"secretName": "demo-rocketmq-tls", "items": [{"key": "ca.crt", "path": "ca.crt"}]});
+    for (mode, allow_changes, expected) in [
+        ("Permissive", false, &Value::Null),
+        ("Enforcing", false, &only_ca),
+        ("Permissive", true, &whole),
+        ("Enforcing", true, &whole),
+    ] {
+        let objects = built(json!({
+            "mode": "single-master", "console": {"allowChanges": allow_changes},
+            "security": {"tls": {"mode": mode}},
+        }));
+        let pod = &json!(objects.deployments[0])["spec"]["template"]["spec"];
+        assert_eq!(
+            &pod["volumes"][0]["secret"], expected,
+            "{mode} {allow_changes}"
+        );
+        assert_eq!(
+            pod.to_string().contains("ROCKETCTL_TLS_FOLDER"),
+            !expected.is_null()
+        );
+    }
+}
