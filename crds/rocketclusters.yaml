@@ -5107,7 +5107,9 @@ spec:
                 type: array
               conditions:
                 default: []
-                description: "Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling and Stalled."
+                description: |-
+                  Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling,
+                  Stalled and SecurityWarning.
                 items:
                   properties:
                     lastTransitionTime:

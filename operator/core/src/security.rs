@@ -176,6 +176,13 @@ impl Security {
         }
     }
 
+    /// Why these settings protect less than they seem to, if so.
+    pub fn warning(&self) -> Option<&'static str> {
+        (self.authentication.is_some() && self.tls.is_none()).then_some(
+            "spec.security.authentication protects little without TLS with checked peers: add spec.security.tls",
+        )
+    }
+
     /// Whether the cluster has neither users nor certificates.
     pub fn is_off(&self) -> bool {
         self.authentication.is_none() && self.tls.is_none()

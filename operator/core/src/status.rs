@@ -45,6 +45,8 @@ pub const DEGRADED: &str = "Degraded";
 
 /// The pods still have the settings of another version of the operator.
 pub const UPDATE_PENDING: &str = "UpdatePending";
+/// The spec protects less than it seems to. This condition exists only while it is true.
+pub const SECURITY_WARNING: &str = "SecurityWarning";
 
 /// The same as [`PROGRESSING`] for tools that know no RocketClusters, such as Flux and `helm --wait`. These two
 /// conditions exist only while they are true.
@@ -242,6 +244,14 @@ pub fn status(
         says.insert(0, ready);
     }
     says.extend(for_tools);
+    if let Some(warning) = cluster.security.warning() {
+        says.push(Says::new(
+            SECURITY_WARNING,
+            true,
+            "UsersWithoutTls",
+            warning,
+        ));
+    }
 
     let generation = cluster.generation;
     let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);

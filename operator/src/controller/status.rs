@@ -10,7 +10,7 @@ use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, RocketClusterStatus};
 use operator_core::plan::{Observed, Plan};
-use operator_core::status::{self, DEGRADED, READY};
+use operator_core::status::{self, DEGRADED, READY, SECURITY_WARNING};
 use operator_core::validate::Invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -191,7 +191,7 @@ async fn tell_turns(
         let (type_, tell) = match condition.type_.as_str() {
             READY if condition.status == "True" => (EventType::Normal, turned),
             READY => (EventType::Warning, turned && old.is_some()),
-            DEGRADED if condition.status == "True" => (
+            DEGRADED | SECURITY_WARNING if condition.status == "True" => (
                 EventType::Warning,
                 turned || says_something_else(old, condition),
             ),

@@ -186,7 +186,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
             .map(ToString::to_string)
             .collect::<Vec<_>>()
     })?;
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
     if cluster.access.take().is_some() {
         let why = "all clients on this computer reach the brokers' own addresses";
         warnings.push(format!("spec.access has no effect here: {why}"));
@@ -596,7 +596,15 @@ mod tests {
         let secured = "{mode: single-master, security: {authentication: {}}}";
         let manifest = parse(&with("billing", secured), None).unwrap();
         assert_eq!(manifest.topics.users()["billing-rocketmq-user"], "billing");
-        assert!(manifest.warnings.is_empty() && manifest.signs_in());
+        assert!(manifest.signs_in());
+        assert!(manifest.warnings[0].ends_with("add spec.security.tls"));
+        let with_tls = "{mode: single-master, security: {authentication: {}, tls: {}}}";
+        assert!(
+            parse(&with("billing", with_tls), None)
+                .unwrap()
+                .warnings
+                .is_empty()
+        );
         let open = parse(&with("billing", "{mode: single-master}"), None).unwrap();
         assert!(open.warnings[0].starts_with("the user billing is not created"));
         for own in ["admin", "rocketcluster", "rocketcluster-2"] {

@@ -21,7 +21,8 @@ pub struct RocketClusterStatus {
     /// from operatorVersion, the condition UpdatePending says what the update waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling and Stalled.
+    /// Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling,
+    /// Stalled and SecurityWarning.
     #[serde(default)]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

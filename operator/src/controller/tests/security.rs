@@ -231,3 +231,19 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
     let state = fake.state();
     assert_eq!((state.worst, state.violations.len()), (1, 0));
 }
+
+#[tokio::test]
+async fn users_without_tls_cause_one_warning_until_tls_is_added() {
+    let (fake, context) = running(secure(&Value::Null)).await;
+    let warnings = fake.state().warnings.clone();
+    assert!(
+        matches!(&warnings[..], [one] if one.starts_with("UsersWithoutTls: ")),
+        "{warnings:?}"
+    );
+    assert_eq!(condition(&fake, "demo", "SecurityWarning").0, "True");
+    assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
+    fake.user_applies("demo", secure(&json!({})));
+    settle(&fake, &context, "demo").await;
+    let status = fake.get("rocketclusters", "demo").unwrap()["status"].to_string();
+    assert!(!status.contains("SecurityWarning"), "{status}");
+}
