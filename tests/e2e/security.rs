@@ -1,12 +1,16 @@
 //! Clusters with users and TLS.
 
 use anyhow::{Context as _, Result, ensure};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::jiff::Timestamp;
 use operator_core::api::{RocketTopic, RocketUser};
+use operator_core::build::tls_of;
+use operator_core::security;
+use operator_core::validate::{Defaults, validate};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{Space, until};
+use crate::kubernetes::{Space, condition, until};
 use crate::scenarios::{NAMESRV, cluster};
 use crate::topics::{is_as_asked, list, object};
 
@@ -18,34 +22,80 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
     let topic = |name| object("RocketTopic", name, json!({"cluster": "demo"}));
     let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"]});
     let user = object("RocketUser", "shop", spec);
-    let all = [demo, topic("orders"), topic("salaries"), user];
+    let all = [demo, topic("orders"), topic("salaries"), user.clone()];
     space.apply(&list(&all)).await?;
     let clients = space.clients(None).await?;
     space.ready("demo").await?;
-    until("user and topic", async || {
-        let user = space.get::<RocketUser>("shop").await?;
-        is_as_asked(user.metadata.generation, user.status)?;
+    until("the topic", async || {
         let topic = space.get::<RocketTopic>("salaries").await?;
         is_as_asked(topic.metadata.generation, topic.status)
     })
     .await?;
 
-    let secret = space.get::<Secret>("shop-rocketmq-user").await?;
-    let data = secret.data.context("no data")?;
-    let text = |key: &str| -> Result<String> {
-        let value = data.get(key).with_context(|| format!("no {key}"))?;
-        Ok(String::from_utf8(value.0.clone())?)
-    };
-    let options = [
-        "-Dtls.enable=true".to_owned(),
-        format!("-Drocketcluster.accessKey={}", text("username")?),
-        format!("-Drocketcluster.secretKey={}", text("password")?),
-    ];
+    let options = client_options(&space).await?;
     let signed = clients.with(&options);
     signed.exchange_java(JAVA[1], NAMESRV, "orders").await?;
     let said = clients.refused(NAMESRV, "orders").await?;
     ensure!(said.contains("not signed"), "{said}");
     let said = signed.refused(NAMESRV, "salaries").await?;
     ensure!(said.contains("permission"), "{said}");
+
+    // A user that is created again has another password.
+    space.kubectl(&["delete", "rocketuser", "shop"]).await?;
+    space.apply(&user).await?;
+    let renewed = client_options(&space).await?;
+    ensure!(renewed != options, "the user has its old password");
+    signed.refused(NAMESRV, "orders").await?;
+
+    change_tls_secret(&space).await?;
+    clients
+        .with(&renewed)
+        .produce(NAMESRV, "orders", 10)
+        .await?;
+    Ok(())
+}
+
+/// Waits for the RocketUser `shop`, and returns the options of a Java client with its Secret.
+async fn client_options(space: &Space) -> Result<[String; 3]> {
+    until("the user", async || {
+        let user = space.get::<RocketUser>("shop").await?;
+        is_as_asked(user.metadata.generation, user.status)
+    })
+    .await?;
+    let secret = space.get::<Secret>("shop-rocketmq-user").await?;
+    let data = secret.data.context("no data")?;
+    let text = |key: &str| -> Result<String> {
+        let value = data.get(key).with_context(|| format!("no {key}"))?;
+        Ok(String::from_utf8(value.0.clone())?)
+    };
+    Ok([
+        "-Dtls.enable=true".to_owned(),
+        format!("-Drocketcluster.accessKey={}", text("username")?),
+        format!("-Drocketcluster.secretKey={}", text("password")?),
+    ])
+}
+
+/// The cluster moves to a Secret with another authority, which arrives after the new spec.
+async fn change_tls_secret(space: &Space) -> Result<()> {
+    let patch = json!({"spec": {"security": {"tls": {"secretName": "mine"}}}});
+    let demo = validate(&space.patch("demo", &patch).await?, &Defaults::default())?;
+    until("the missing Secret to be reported", async || {
+        condition(&space.get("demo").await?, "Degraded", "True")
+    })
+    .await?;
+    let now = Timestamp::now().as_second();
+    let data = security::certificate(&demo, &security::authority("demo", now)?, now)?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mine"}, "stringData": data});
+    space.apply(&secret).await?;
+    let mut always_checked = true;
+    until("all pods to use only the new Secret", async || {
+        let pods = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
+        let used: Vec<_> = pods.iter().map(|pod| tls_of(pod.spec.as_ref()?)).collect();
+        always_checked &= used.iter().flatten().all(|tls| tls.checks);
+        ensure!(used.iter().all(|tls| *tls == demo.security.tls), "{used:?}");
+        condition(&space.get("demo").await?, "Progressing", "False")
+    })
+    .await?;
+    ensure!(always_checked, "a server did not check its peers");
     Ok(())
 }

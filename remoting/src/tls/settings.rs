@@ -18,7 +18,7 @@ const CHECKS: [(&str, &str); 4] = [
     ("tls.server.authClient", "true"),
     ("tls.client.authServer", "true"),
 ];
-const KEYS: [&str; 18] = [
+const KEYS: [&str; 19] = [
     "tls.ciphers",
     "tls.protocols",
     "tls.server.mode",
@@ -35,6 +35,7 @@ const KEYS: [&str; 18] = [
     "tls.client.certPath",
     "tls.client.authServer",
     "tls.client.trustCertPath",
+    "tls.extraTrustCertPath",
     FILE_KEY,
     "tls.server.keyPassword",
 ];
@@ -68,13 +69,15 @@ pub struct Files {
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
     pub trust: Option<PathBuf>,
+    /// More of them, while one authority replaces another (RocketCluster's own key).
+    pub extra_trust: Option<PathBuf>,
     /// Whether certificates of the other side are checked.
     pub verifies: bool,
 }
 
 impl Files {
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        [&self.key, &self.certificate, &self.trust]
+        [&self.key, &self.certificate, &self.trust, &self.extra_trust]
             .into_iter()
             .flatten()
             .map(PathBuf::as_path)
@@ -267,6 +270,10 @@ impl Settings {
                 "tls.client.certPath" => settings.client.certificate = value.path(),
                 "tls.client.trustCertPath" => settings.client.trust = value.path(),
                 "tls.client.authServer" => settings.client.verifies = value.truth()?,
+                "tls.extraTrustCertPath" => {
+                    settings.server.extra_trust = value.path();
+                    settings.client.extra_trust = value.path();
+                }
                 FILE_KEY | "tls.server.keyPassword" | "tls.client.keyPassword" => {}
                 "tls.protocols" => settings.protocols = value.list(),
                 "tls.ciphers" => settings.ciphers = value.list(),

@@ -435,3 +435,169 @@ async fn a_secret_of_somebody_else_is_not_used() {
         Ok(false)
     );
 }
+
+const DELETION_LIST: &str = "demo-rocketmq-topics";
+
+#[tokio::test]
+async fn nothing_is_deleted_while_restored_objects_arrive() {
+    let spec = json!({"cluster": "demo", "whenDeleted": "Delete"});
+    let objects = [
+        ("rocketconsumergroups", "billing", spec.clone()),
+        ("rockettopics", "orders", spec),
+        ("rocketusers", "shop", json!({"cluster": "demo"})),
+    ];
+    // Restore tools drop owner references, keep them, or rewrite them.
+    for owner in [None, Some("uid-of-demo"), Some("restored")] {
+        let (old, memory, before) = world();
+        with_users(&old, &before).await;
+        for (plural, name, spec) in &objects {
+            apply(&old, plural, name, spec.clone());
+        }
+        again(&old, &before).await.unwrap();
+        let all = memory.has("a");
+
+        let (fake, ..) = world();
+        fake.edit("rocketclusters", "demo", |o| {
+            o["metadata"]["uid"] = json!("restored")
+        });
+        let mut map = old.get("configmaps", DELETION_LIST).unwrap();
+        match owner {
+            Some(uid) => map["metadata"]["ownerReferences"][0]["uid"] = json!(uid),
+            None => map["metadata"]["ownerReferences"] = json!([]),
+        }
+        fake.insert("configmaps", map);
+        let after = shared(&fake, &memory);
+        with_users(&fake, &after).await;
+        for (plural, name, spec) in &objects {
+            again(&fake, &after).await.unwrap();
+            assert_eq!(memory.has("a"), all, "{owner:?}, before {name}");
+            apply(&fake, plural, name, spec.clone());
+            again(&fake, &after).await.unwrap();
+        }
+
+        // The restored objects take their topics, groups and users along as usual.
+        for (plural, name, _) in &objects {
+            fake.remove(plural, name);
+        }
+        again(&fake, &after).await.unwrap();
+        assert_eq!(memory.has("a"), ["admin=null"]);
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
+    for (owner, remaining) in [("uid-of-demo", 0), ("earlier", 1)] {
+        let (fake, memory, shared) = world();
+        apply(
+            &fake,
+            "rockettopics",
+            "orders",
+            json!({"cluster": "demo", "whenDeleted": "Delete"}),
+        );
+        again(&fake, &shared).await.unwrap();
+        fake.edit("configmaps", DELETION_LIST, |map| {
+            map["data"] = json!({"topics": "orders"});
+            map["metadata"]["ownerReferences"][0]["uid"] = json!(owner);
+        });
+        fake.remove("rockettopics", "orders");
+        again(&fake, &shared).await.unwrap();
+        assert_eq!(memory.has("a").len(), remaining, "{owner}");
+    }
+}
+
+const USER_SECRET: &str = "billing-rocketmq-user";
+
+/// A cluster with the RocketUser `billing`.
+async fn world_with_user() -> (Fake, Arc<Memory>, Arc<Shared>) {
+    let (fake, memory, shared) = world();
+    with_users(&fake, &shared).await;
+    apply(&fake, "rocketusers", "billing", json!({"cluster": "demo"}));
+    again(&fake, &shared).await.unwrap();
+    (fake, memory, shared)
+}
+
+/// The password in a Secret, which all brokers must have, too.
+fn effective_password(fake: &Fake, memory: &Memory, secret: &str) -> String {
+    let secret = fake.get("secrets", secret).expect("the Secret exists");
+    let data = secrets::contents(&serde_json::from_value(secret).unwrap());
+    for table in memory.tables.lock().unwrap().values() {
+        assert_eq!(table[&data["username"]]["password"], data["password"]);
+    }
+    data["password"].clone()
+}
+
+#[tokio::test]
+async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
+    for object in ["billing", "renamed"] {
+        for (collected, reconciled) in [(true, true), (true, false), (false, true), (false, false)]
+        {
+            let (fake, memory, shared) = world_with_user().await;
+            let old = effective_password(&fake, &memory, USER_SECRET);
+            fake.remove("rocketusers", "billing");
+            if collected {
+                fake.remove("secrets", USER_SECRET);
+            }
+            if reconciled {
+                again(&fake, &shared).await.unwrap();
+            }
+            let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
+            apply(&fake, "rocketusers", object, spec);
+            fake.edit("rocketusers", object, |o| {
+                o["metadata"]["uid"] = json!("second")
+            });
+            again(&fake, &shared).await.unwrap();
+            assert_eq!(ready(&fake, "rocketusers", object), "True AsAsked");
+            assert_ne!(
+                effective_password(&fake, &memory, USER_SECRET),
+                old,
+                "{object} {collected} {reconciled}"
+            );
+            let secret = fake.get("secrets", USER_SECRET).unwrap();
+            assert_eq!(secret["metadata"]["ownerReferences"][0]["uid"], "second");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_password_takes_effect_however_often_the_cluster_is_reconciled() {
+    for secret in [USER_SECRET, "demo-rocketmq-admin"] {
+        let (fake, memory, shared) = world_with_user().await;
+        fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
+        for _ in 0..2 {
+            tokio::time::advance(users::AGE / 2).await;
+            again(&fake, &shared).await.unwrap();
+        }
+        assert_eq!(effective_password(&fake, &memory, secret), "new");
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_is_created_again_uses_its_own_admin_password() {
+    let (fake, memory, shared) = world_with_user().await;
+    let secret = "demo-rocketmq-admin";
+    fake.edit("rocketclusters", "demo", |o| {
+        o["metadata"]["uid"] = json!("second")
+    });
+    fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
+    again(&fake, &shared).await.unwrap();
+    assert_eq!(effective_password(&fake, &memory, secret), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_secret_gets_its_password_back_after_an_outage_of_the_brokers() {
+    let (fake, memory, shared) = world_with_user().await;
+    let password = effective_password(&fake, &memory, USER_SECRET);
+    fake.remove("secrets", USER_SECRET);
+    tokio::time::advance(users::AGE).await;
+    memory
+        .away
+        .lock()
+        .unwrap()
+        .extend(["a", "b"].map(str::to_owned));
+    for _ in 0..2 {
+        again(&fake, &shared).await.unwrap();
+    }
+    memory.away.lock().unwrap().clear();
+    again(&fake, &shared).await.unwrap();
+    assert_eq!(effective_password(&fake, &memory, USER_SECRET), password);
+}
