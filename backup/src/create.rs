@@ -9,12 +9,14 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use store::{LogExtent, LogFiles};
 
 use crate::manifest::{Manifest, Named, Object, Part, checksum, object_name, version};
-use crate::plan::{MAX_PART, new_parts, tail};
+use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, tail};
 use crate::prune::prune_from;
 use crate::{Error, Objects, Pruned};
 
 /// Number of parts of the log that are read and uploaded at once.
 pub(crate) const TRANSFERS: usize = 2;
+/// Interval in which a running process looks for objects that somebody has moved or deleted.
+const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// How often a backup begins again because retention deleted a file that it was about to read.
 const ATTEMPTS: usize = 10;
 /// Folders of the store that are saved besides the log. Queues and index are rebuilt from the log.
@@ -37,6 +39,8 @@ pub struct Source {
     last: Option<(String, Manifest)>,
     /// The last backup that contains what this process saved.
     own: Option<String>,
+    /// When missing objects were last uploaded again.
+    checked_ms: i64,
 }
 
 /// Result of a backup.
@@ -76,6 +80,7 @@ impl Source {
             commit_log,
             last: None,
             own: None,
+            checked_ms: 0,
         }
     }
 
@@ -109,7 +114,7 @@ impl Source {
     pub async fn prune(&self, to: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned, Error> {
         match &self.last {
             Some((_, last)) if self.wrote_newest() => {
-                prune_from(to, last.began, since_ms, now_ms).await
+                prune_from(to, last.began.max(last.continuous_since), since_ms, now_ms).await
             }
             _ => Ok(Pruned::default()),
         }
@@ -178,6 +183,7 @@ impl Source {
                 0,
                 Some(last.end..extent.range.start).filter(|r| !r.is_empty()),
             ),
+            Continues::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
             Continues::Behind | Continues::Not => {
                 self.own = None;
                 to.mark_conflict(last).await?;
@@ -187,16 +193,18 @@ impl Source {
                 });
             }
         };
-        // After a gap or a truncation, nothing proves that the earlier backups are of this log.
-        next.began = if keep < last.log.len() {
+        next.began = last.began;
+        next.continuous_since = if keep < last.log.len() {
             next.time
         } else {
-            last.began
+            last.continuous_since
         };
-        // Later, this process knows what it has saved.
-        let missing = match self.own {
-            None => missing(to, last).await?,
-            Some(_) => BTreeSet::new(),
+        let checks_objects =
+            self.own.is_none() || now_ms.abs_diff(self.checked_ms) >= CHECK_INTERVAL_MS;
+        let missing = if checks_objects {
+            missing(to, last).await?
+        } else {
+            BTreeSet::new()
         };
         let mut uploaded = 0;
         for (path, bytes) in files {
@@ -230,6 +238,9 @@ impl Source {
             }
             uploaded += part.object.length;
             to.put(&name, bytes).await?;
+        }
+        if checks_objects {
+            self.checked_ms = now_ms;
         }
         let parts = futures::stream::iter(new)
             .map(|range| upload(to, &log, size, range, next.time))
@@ -315,6 +326,29 @@ async fn is_before(
     let saved = to.piece(&part.name(), within).await?;
     let log = log.clone();
     let bytes = blocking(move || log.read(size, here)).await?;
+    Ok(bytes.is_some_and(|bytes| saved == bytes))
+}
+
+/// Whether the log begins like that of the last backup, so that it was only truncated within its
+/// first part. That never happens to what is saved of a Raft log.
+async fn has_same_start(
+    to: &Objects,
+    log: &LogFiles,
+    extent: &LogExtent,
+    last: &Manifest,
+) -> Result<bool, Error> {
+    let size = last.segment_size;
+    let first = last
+        .log
+        .iter()
+        .find(|part| extent.range.contains(&part.from));
+    let Some(part) = first.filter(|_| !last.dledger && extent.segment_size == size) else {
+        return Ok(false);
+    };
+    let length = RECORD_HEADER_BYTES.min(part.object.length);
+    let saved = to.piece(&part.name(), 0..length).await?;
+    let (log, head) = (log.clone(), part.from..part.from + length);
+    let bytes = blocking(move || log.read(size, head)).await?;
     Ok(bytes.is_some_and(|bytes| saved == bytes))
 }
 

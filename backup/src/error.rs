@@ -18,6 +18,10 @@ pub enum Error {
         "{url} contains the backup of another log than {path}, so nothing is saved or deleted there: restore that backup, move it away, or choose another directory for this broker"
     )]
     OtherLog { url: String, path: PathBuf },
+    #[error(
+        "{one} and {other} are backups of one broker group, but of different logs: move the one away that you do not want"
+    )]
+    AmbiguousLogs { one: String, other: String },
     #[error("old log files are deleted faster than they can be read")]
     Overtaken,
     #[error("{url} contains no backup")]

@@ -20,10 +20,14 @@ pub struct Manifest {
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The files in `files` were
     /// read after this time, and the log after them.
     pub time: i64,
-    /// When the first backup of this log was made, if the backups before it may be those of
-    /// another log; otherwise 0.
+    /// When the first backup of this log was made, if the backups before it are those of another
+    /// log; otherwise 0. Only earlier versions have saved a second log in one directory.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub began: i64,
+    /// When the log last had a gap or was truncated, or 0. Earlier backups have messages that it
+    /// lacks, so they are pruned only on request.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub continuous_since: i64,
     /// The log is that of a dledger group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dledger: bool,

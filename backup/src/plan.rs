@@ -76,6 +76,13 @@ pub fn choose(times: &[i64], at: Option<i64>) -> Option<(usize, usize)> {
     Some((state, log.min(newest)))
 }
 
+/// So many bytes at the start of a segment tell logs apart: the header of a record, with its
+/// checksum, hosts and timestamps.
+pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
+/// The same for a Raft log, which begins with entries that all groups have. Its backups have only
+/// committed entries, so those of one group never differ.
+pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
+
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {

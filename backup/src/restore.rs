@@ -95,13 +95,13 @@ async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Err
     let of_state = &names[state];
     let mut logs = names[state + 1..=log.max(state)].iter().rev();
     let state = from.manifest(of_state).await?;
-    // The later backups may be those of another log.
+    // The later backups may be those of another log, or of one that was truncated.
     let log = loop {
         let Some(name) = logs.next() else {
             return Ok((state.clone(), state));
         };
         let log = from.manifest(name).await?;
-        if log.began == state.began {
+        if (log.began, log.continuous_since) == (state.began, state.continuous_since) {
             break log;
         }
     };
@@ -122,6 +122,24 @@ async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Err
     Ok((state.clone(), state))
 }
 
+/// Compares the start of the oldest segment that two backups have. `None` if there is none or it
+/// cannot be read: damage in one member's backup must not keep another from being restored.
+async fn logs_differ(one: &(Objects, Manifest), other: &(Objects, Manifest)) -> Option<bool> {
+    let start = one.1.start().max(other.1.start());
+    let [a, b] =
+        [one, other].map(|(_, manifest)| manifest.log.iter().find(|part| part.from == start));
+    let (a, b) = a.zip(b)?;
+    let head = if one.1.dledger {
+        plan::RAFT_HEAD_BYTES
+    } else {
+        plan::RECORD_HEADER_BYTES
+    };
+    let length = head.min(a.object.length).min(b.object.length);
+    let a = one.0.piece(&a.name(), 0..length).await.ok()?;
+    let b = other.0.piece(&b.name(), 0..length).await.ok()?;
+    Some(a != b)
+}
+
 /// Chooses between the backups of all brokers of one group ([`plan::most_complete`]).
 pub async fn most_complete(
     members: impl IntoIterator<Item = Objects>,
@@ -137,7 +155,7 @@ pub async fn most_complete(
                     end: log.end,
                     time: state.time,
                 });
-                found.push(member);
+                found.push((member, log));
             }
             // A broker that came later, or was not asked for this backup.
             Err(error @ (Error::None { .. } | Error::TooOld { .. } | Error::NoName { .. })) => {
@@ -147,7 +165,18 @@ pub async fn most_complete(
         }
     }
     match (plan::most_complete(&candidates), unfit) {
-        (Some(best), _) => Ok(Some(found.swap_remove(best))),
+        (Some(best), _) => {
+            let best = found.swap_remove(best);
+            for other in found.iter().filter(|other| other.1.began == best.1.began) {
+                if logs_differ(&best, other).await == Some(true) {
+                    return Err(Error::AmbiguousLogs {
+                        one: best.0.url(),
+                        other: other.0.url(),
+                    });
+                }
+            }
+            Ok(Some(best.0))
+        }
         (None, Some(error)) => Err(error),
         (None, None) => Ok(None),
     }

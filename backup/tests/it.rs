@@ -459,3 +459,45 @@ async fn a_wrong_folder_is_refused() {
     let error = { error }.back_up(&rig.objects, 1).await.unwrap_err();
     assert!(error.to_string().contains("storePathRootDir"), "{error}");
 }
+
+#[tokio::test]
+async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_backup() {
+    let (mut master, mut slave) = (Rig::new(), Rig::new());
+    master.send(9);
+    master.back_up(100_000).await;
+    slave.send(2);
+    let common = slave.store.written();
+    slave.send(2);
+    slave.back_up(110_000).await;
+    slave.store.truncate_to(common).unwrap();
+    slave.send(3);
+    slave.back_up(200_000).await;
+    let chosen = most_complete([master.objects, slave.objects], &Point::Newest).await;
+    assert_eq!(list(&chosen.unwrap().unwrap()).await.unwrap(), [100_000]);
+}
+
+#[tokio::test]
+async fn a_restore_does_not_choose_between_members_with_different_logs() {
+    let mut new = empty_successor().await;
+    let old = std::mem::replace(
+        &mut new.objects,
+        Objects::within(new.memory.clone(), "new", "memory"),
+    );
+    new.send(60);
+    new.back_up(300_000).await;
+    let chosen = most_complete([old, new.objects], &Point::Newest).await;
+    assert!(matches!(chosen, Err(Error::AmbiguousLogs { .. })));
+}
+
+#[tokio::test]
+async fn a_running_process_uploads_missing_objects_again_within_an_hour() {
+    let mut rig = Rig::new();
+    rig.send(25);
+    rig.back_up(100_000).await;
+    rig.memory
+        .delete(&rig.find("commitlog").await)
+        .await
+        .unwrap();
+    rig.back_up(3_700_000).await;
+    assert_eq!(rig.restore(None).await.unwrap(), (0, 25, 25));
+}
