@@ -1,5 +1,5 @@
-//! The keys of `rmq-proxy.json`, the file of upstream's proxy, that must not be ignored: the path of
-//! `broker.conf`, which names the store, and those that ask for protection.
+//! The keys of `rmq-proxy.json`, the file of upstream's proxy, that must not be ignored: the path
+//! of `broker.conf`, which names the store, and those that ask for protection.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;

@@ -59,7 +59,8 @@ pub enum Error {
 pub struct SystemProperties(BTreeMap<String, String>);
 
 impl SystemProperties {
-    /// Reads the [`VARIABLES`]. Also returns a warning for each one that has options without effect.
+    /// Reads the [`VARIABLES`]. Also returns a warning for each one that has options without
+    /// effect.
     ///
     /// # Errors
     ///

@@ -386,7 +386,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         | Command::Plugin(_)
         | Command::Shutdown(_) => {
             anyhow::bail!(
-                "the name of a server must be the first argument: `rocketctl mqbroker -c FILE`"
+                "this command must be the first argument, before all options, as in `rocketctl mqbroker -c FILE`"
             )
         }
     }

@@ -22,10 +22,11 @@ pub enum AppendPriority {
     /// None of it: new messages.
     Producer,
     /// Half of it: what follows from accepted messages, such as retries, dead letters, commits and
-    /// delayed messages that are due. There may be many, which must leave room for the essential ones.
+    /// delayed messages that are due. There may be many, which must leave room for the essential
+    /// ones.
     FollowUp,
-    /// Nearly all of it: records that consumers or retention wait for, such as leases, whatever moves
-    /// messages out of the oldest segment, and a master's log.
+    /// Nearly all of it: records that consumers or retention wait for, such as leases, whatever
+    /// moves messages out of the oldest segment, and a master's log.
     Essential,
 }
 

@@ -332,7 +332,8 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
         let Some(mut book) = consumption.lock() else {
             return Attempt::Nothing;
         };
-        // A deletion takes this lock after it has changed the table, and removes offsets afterwards.
+        // A deletion takes this lock after it has changed the table, and removes offsets
+        // afterwards.
         if !broker
             .metadata
             .topics

@@ -1,8 +1,8 @@
 //! Users, permissions and TLS: what the servers of a cluster use now, and the content of the Secrets with it.
 //!
 //! Every step from one setting to the next must leave all servers able to reach each other while some of them already
-//! have the new setting. So servers check each other's certificates only when all of them have one, and
-//! they trust a new authority before the first of them presents its certificate.
+//! have the new setting. So servers check each other's certificates only when all of them have one,
+//! and they trust a new authority before the first of them presents its certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

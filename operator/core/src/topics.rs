@@ -550,7 +550,12 @@ pub struct Held {
 pub fn held(declaration: &Declaration, held: &Held, now: &Time) -> DeclaredStatus {
     let ready = Says::new(READY, false, held.reason, &held.message);
     let goes_on = Says::new(RECONCILING, true, held.reason, &held.message);
-    with(declaration, vec![ready, goes_on], None, now)
+    // The last known number stays, because `was_applied` depends on it.
+    let groups = declaration
+        .status
+        .as_ref()
+        .and_then(|status| status.broker_groups.clone());
+    with(declaration, vec![ready, goes_on], groups, now)
 }
 
 /// The status of an object after the changes of a plan were made, other than `failures`.

@@ -1,6 +1,6 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use remoting::protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 
@@ -169,7 +169,10 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
             }
             admin
                 .delete_topic_in_name_servers(&args.topic, args.cluster.as_deref())
-                .await?;
+                .await
+                .context(
+                    "the topic is deleted on the brokers, but name servers may still list it",
+                )?;
             say!("delete topic [{}] success.", args.topic);
             Ok(())
         }

@@ -97,8 +97,8 @@ pub(crate) struct Step {
     is_last: bool,
 }
 
-/// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps before it restart
-/// servers, so they must not begin.
+/// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
+/// before it restart servers, so they must not begin.
 pub(super) fn check(
     folder: &ClusterFolder,
     manifest: &Manifest,

@@ -238,7 +238,8 @@ impl Delivery {
             .store(segment_end, Ordering::Relaxed);
     }
 
-    /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest segment.
+    /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
+    /// segment.
     fn priority(&self, first: &Due<'_>) -> AppendPriority {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         if first.record.physical_offset.unsigned_abs() < oldest_end

@@ -116,8 +116,8 @@ struct Delivered {
     /// End of the last delivered message in the log.
     end: u64,
     dirty: bool,
-    /// Content for the file, which is saved once the log is on disk up to this position. It is fixed
-    /// beforehand, because under steady traffic the newest delivery is never on disk.
+    /// Content for the file, which is saved once the log is on disk up to this position. It is
+    /// fixed beforehand, because under steady traffic the newest delivery is never on disk.
     checkpoint: Option<(u64, String)>,
 }
 

@@ -386,3 +386,16 @@ fn rules_of_the_definitions() {
         assert!(said.contains(sentence), "{spec}: {said}");
     }
 }
+
+#[test]
+fn an_object_stays_applied_while_its_cluster_is_unavailable() {
+    let mut object = topic("orders", 0, json!({}));
+    let reason = Held {
+        reason: "ClusterNotReady",
+        message: String::new(),
+    };
+    assert_eq!(held(&object, &reason, &now()).broker_groups, None);
+    object.status = Some(with(&object, Vec::new(), Some("1/1".to_owned()), &now()));
+    object.status = Some(held(&object, &reason, &now()));
+    assert!(object.was_applied());
+}

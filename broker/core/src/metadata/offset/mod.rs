@@ -75,7 +75,8 @@ pub struct ConsumerOffsetManager {
     data_version: Mutex<DataVersion>,
     commits: AtomicU64,
     dirty: AtomicBool,
-    /// Held while the table is encoded and queued, so that an older text never replaces a newer one.
+    /// Held while the table is encoded and queued, so that an older text never replaces a newer
+    /// one.
     persisting: Mutex<()>,
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_copy: AtomicBool,

@@ -4,6 +4,7 @@
 //! master, while the entry was in the spec. The master must also have been absent for longer than
 //! a restart takes. Annotations of the group's StatefulSet keep both facts.
 
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
@@ -13,8 +14,7 @@ use crate::validate::ValidatedCluster;
 
 /// How long a master must be absent before its group can be given up.
 pub(super) const MIN_ABSENCE_SECONDS: i64 = 300;
-/// `UID/TIME`: since when a group that is to be removed has had no master. The uid is that of the
-/// StatefulSet, so that a restored copy of the annotation does not count.
+/// `SCOPE/TIME`: since when a group that is to be removed has had no master; see [`scope`].
 const ANNOTATION_ABSENT_SINCE: &str = "rocketcluster.io/master-absent-since";
 /// Present while the group's entry in `lostBrokerGroups` is stale.
 const ANNOTATION_STALE_ENTRY: &str = "rocketcluster.io/stale-lost-entry";
@@ -57,6 +57,16 @@ pub(super) fn entry(cluster: &ValidatedCluster, observed: &Observed, group: i32)
     }
 }
 
+/// What a recorded absence is valid for. With the uid, a restored copy does not count. With the
+/// generation, neither does one from before a pause, during which the master may have been back.
+fn scope(cluster: &ValidatedCluster, set: &StatefulSet) -> Option<String> {
+    Some(format!(
+        "{}@{}",
+        set.uid()?,
+        cluster.generation.unwrap_or(0)
+    ))
+}
+
 /// Since when a group has had no master; `None` if it may have one.
 pub(super) fn absent_since(
     cluster: &ValidatedCluster,
@@ -65,13 +75,13 @@ pub(super) fn absent_since(
 ) -> Option<Timestamp> {
     let recorded = || {
         let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
-        let (uid, time) = set
+        let (recorded_scope, time) = set
             .annotations()
             .get(ANNOTATION_ABSENT_SINCE)?
             .split_once('/')?;
         time.parse()
             .ok()
-            .filter(|_| set.metadata.uid.as_deref() == Some(uid))
+            .filter(|_| scope(cluster, set).as_deref() == Some(recorded_scope))
     };
     possible_masters(observed, group)
         .next()
@@ -102,10 +112,14 @@ pub(in crate::plan) fn annotate(
         if group >= wanted
             && !cluster.hibernated
             && let Some(since) = absent_since(cluster, observed, group)
-            && let Some(uid) = observed.stateful_set(&name).and_then(|live| live.uid())
+            && let Some(scope) = observed
+                .stateful_set(&name)
+                .and_then(|live| scope(cluster, live))
         {
-            set.annotations_mut()
-                .insert(ANNOTATION_ABSENT_SINCE.to_owned(), format!("{uid}/{since}"));
+            set.annotations_mut().insert(
+                ANNOTATION_ABSENT_SINCE.to_owned(),
+                format!("{scope}/{since}"),
+            );
         }
     }
 }

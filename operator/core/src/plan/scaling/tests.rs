@@ -446,6 +446,15 @@ fn only_an_uninterrupted_absence_of_this_groups_master_counts() {
         },
         &mut woken,
     );
+    let unpaused = ValidatedCluster {
+        generation: Some(99),
+        ..given_up.clone()
+    };
+    assert!(!is_removed_after(
+        MIN_ABSENCE_SECONDS,
+        &unpaused,
+        &mut absent.clone()
+    ));
     let mut restored = absent.clone();
     for set in &mut restored.stateful_sets {
         set.metadata.uid = Some("second".to_owned());
