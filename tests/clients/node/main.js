@@ -13,6 +13,7 @@ const PATIENCE_MS = 90000;
 
 const namesrv = process.argv[2];
 const silent = { debug() {}, info() {}, warn() {}, error() {} };
+// Each scenario adds an `instanceName`, so that it has a client of its own, like an application.
 const settings = { nameSrv: namesrv, accessKeyId: 'none', accessKeySecret: 'none', httpclient: {}, logger: silent };
 
 // Sends a request as this client does, with numbers in the header as JSON numbers.
@@ -49,7 +50,7 @@ async function createTopic(topic) {
 
 // The tag of a message is the first letter of its body.
 async function send(topic, bodies) {
-  const producer = new Producer({ ...settings, producerGroup: `P_${topic}` });
+  const producer = new Producer({ ...settings, instanceName: topic, producerGroup: `P_${topic}` });
   await producer.ready();
   for (const body of bodies) {
     const { sendStatus } = await producer.send(new Message(topic, body[0], body));
@@ -63,7 +64,7 @@ function consume(topic, expression, count, decide = () => undefined) {
     const bodies = [];
     const late = () => reject(new Error(`only ${bodies.length} of ${count} messages came: ${bodies}`));
     let timer = setTimeout(late, PATIENCE_MS);
-    const consumer = new Consumer({ ...settings, consumerGroup: `G_${topic}`, consumeFromWhere: 'CONSUME_FROM_FIRST_OFFSET' });
+    const consumer = new Consumer({ ...settings, instanceName: topic, consumerGroup: `G_${topic}`, consumeFromWhere: 'CONSUME_FROM_FIRST_OFFSET' });
     consumer.on('error', () => {}); // it tries again by itself
     consumer.subscribe(topic, expression, async message => {
       clearTimeout(timer);

@@ -50,12 +50,14 @@ pub(crate) fn points_at(slave: &Broker, master: &Broker) {
     });
 }
 
-/// Whether the master has a slave that is in sync.
+/// Whether the master serves and has a slave that is in sync. A synchronous master has its slave a
+/// moment before it serves.
 pub(crate) fn has_slave(master: &Broker) -> bool {
-    master
-        .state
-        .replicas
-        .available(master.state.store.written(), 1 << 20)
+    master.state.node.is_master()
+        && master
+            .state
+            .replicas
+            .available(master.state.store.written(), 1 << 20)
 }
 
 pub(crate) fn level(a: &Broker, b: &Broker) -> bool {
