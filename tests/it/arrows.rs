@@ -8,6 +8,7 @@ use std::path::Path;
 const ARROWS: &[(&str, &[&str])] = &[
     ("remoting", &[]),
     ("grpc", &[]),
+    ("protobuf-build", &[]),
     ("store", &[]),
     ("operator-core", &[]),
     ("fault-proxy", &[]),
