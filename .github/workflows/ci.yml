@@ -27,7 +27,7 @@ jobs:
         helm template x charts/rocketcluster-operator --set podMonitor.enabled=true,serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true >/dev/null
         ! helm template x charts/rocketcluster-operator --set replicas=0 >/dev/null 2>&1
 
-  # Fuzzes each decoder for half a minute, which finds regressions. For longer runs see fuzz/README.md.
+  # Fuzzes each decoder for half a minute, which finds regressions. For longer runs see tests/fuzz/README.md.
   fuzz:
     runs-on: ubuntu-24.04
     steps:

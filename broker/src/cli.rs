@@ -5,10 +5,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use ::config::start_line::{self, StartLine};
+use ::config::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 use anyhow::{Context as _, ensure};
 use clap::Parser;
-use remoting::start_line::{self, StartLine};
-use remoting::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 
 use crate::broker::Broker;
 use crate::config::{
@@ -126,7 +126,7 @@ fn load(
             path: path.clone(),
             source,
         })?;
-        hash = remoting::properties::config_hash(&bytes);
+        hash = ::config::properties::config_hash(&bytes);
         warnings = config.apply_file(path, &bytes)?;
     }
     for (name, key) in DISK_RATIOS {
@@ -150,7 +150,7 @@ fn load(
 
 /// The place where a key was set, if it was.
 fn written(key: &str, options: &Options) -> Option<Source> {
-    let variable = remoting::properties::environment_name(key);
+    let variable = ::config::properties::environment_name(key);
     if std::env::var_os(&variable).is_some() {
         return Some(Source::Environment(variable));
     }

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use remoting::protocol::json;
-use remoting::start_line::StartLine;
-use remoting::system_properties::PROXY_CONFIG;
+use config::start_line::StartLine;
+use config::system_properties::PROXY_CONFIG;
+use protocol::json;
 use serde_json::Value;
 
 use crate::config::BrokerConfig;

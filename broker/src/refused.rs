@@ -1,6 +1,6 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
-use remoting::protocol::{HeaderError, RemotingCommand, response_code};
+use protocol::{HeaderError, RemotingCommand, response_code};
 use store::PutError;
 
 use crate::agreement::{InDoubt, Refusal};

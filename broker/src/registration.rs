@@ -24,13 +24,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use remoting::protocol::body::{
+use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
     TopicConfigSerializeWrapper, TopicRouteData,
 };
-use remoting::protocol::header::{TABLE_AFTER, TABLE_UP_TO};
-use remoting::protocol::message::body_crc;
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
+use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
+use protocol::message::body_crc;
+use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{Connection, Outage, RemotingClient, Resolver, resolver};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use remoting::properties::{self, Properties};
+use config::properties::{self, Properties};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many existing files
 /// contain them, but they have no effect.

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use remoting::protocol::body::{ClusterInfo, TopicRouteData};
-use remoting::protocol::request_code as request;
+use protocol::body::{ClusterInfo, TopicRouteData};
+use protocol::request_code as request;
 
 use crate::kv_config::Table;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use remoting::protocol::json;
+use protocol::json;
 use serde::{Deserialize, Serialize};
 
 /// Namespace of `orderTopicConf`: topic → `broker:queues;broker:queues`.

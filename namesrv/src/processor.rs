@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::EXTERNAL_ADDRESSES;
 use bytes::BytesMut;
-use remoting::Connection;
-use remoting::admin::EXTERNAL_ADDRESSES;
-use remoting::protocol::body::{
+use protocol::body::{
     BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable, RegisterBrokerBody,
     TopicList, TopicRouteData,
 };
-use remoting::protocol::command::ReplyKey;
-use remoting::protocol::header::{TABLE_AFTER, TABLE_UP_TO};
-use remoting::protocol::{RemotingCommand, request_code as request, response_code as response};
+use protocol::command::ReplyKey;
+use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
+use protocol::{RemotingCommand, request_code as request, response_code as response};
+use remoting::Connection;
 use remoting::server::{Request, Service};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -499,7 +499,7 @@ impl Processor {
         connection: &Arc<Connection>,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
-        let properties = match remoting::properties::Properties::parse(&command.body) {
+        let properties = match config::properties::Properties::parse(&command.body) {
             Ok(properties) => properties,
             Err(e) => {
                 return Some(RemotingCommand::error(

@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use config::properties::Properties;
 use parking_lot::{Mutex, RwLock};
-use remoting::properties::Properties;
-use remoting::protocol::{RemotingCommand, request_code as request, response_code as response};
+use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::{Connection, Outage, Tls};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -280,7 +280,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::TopicConfig;
+    use protocol::body::TopicConfig;
 
     use super::*;
     use crate::route_info::DEFAULT_BROKER_EXPIRED_MS;

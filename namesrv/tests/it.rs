@@ -8,11 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use namesrv::{NameServer, NamesrvConfig, StartError};
-use remoting::protocol::body::{
+use protocol::RemotingCommand;
+use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig, TopicRouteData,
 };
-use remoting::protocol::{LanguageCode, request_code as request, response_code as response};
-use remoting::{ClientConfig, RemotingClient, RemotingCommand};
+use protocol::{LanguageCode, request_code as request, response_code as response};
+use remoting::{ClientConfig, RemotingClient};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 

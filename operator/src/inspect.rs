@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::{Admin, EXTERNAL_ADDRESSES};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use operator_core::keys;
 use operator_core::plan::scaling::{CopyTables, Unread};
 use operator_core::plan::{Member, MemberChange, Peer, Replication, ServerReport, SlaveSeen};
-use remoting::admin::{Admin, EXTERNAL_ADDRESSES};
+use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use remoting::client::{ClientConfig, RemotingClient};
-use remoting::protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 
 use self::inventory::Inventories;
 use crate::agents;
@@ -153,7 +153,7 @@ impl Wire {
         from: &str,
         to: &str,
         topics: &BTreeSet<String>,
-    ) -> remoting::admin::Result<()> {
+    ) -> admin::Result<()> {
         for topic in topics {
             // A group may have begun at the end of a queue with messages. An empty queue begins and ends at 0.
             if self.admin.max_offset(to, topic, 0).await? > 0 {
@@ -337,9 +337,9 @@ pub(crate) fn is_master(replication: &Replication) -> bool {
 }
 
 /// The server's message, or why there was no answer.
-fn sentence(error: remoting::admin::Error) -> String {
+fn sentence(error: admin::Error) -> String {
     match error {
-        remoting::admin::Error::Refused { remark, .. } if !remark.is_empty() => remark,
+        admin::Error::Refused { remark, .. } if !remark.is_empty() => remark,
         other => other.to_string(),
     }
 }
@@ -470,7 +470,7 @@ fn of_member(status: &DLedgerStatus) -> Member {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::{DLedgerMember, HAConnectionRuntimeInfo};
+    use protocol::body::{DLedgerMember, HAConnectionRuntimeInfo};
 
     use super::*;
 

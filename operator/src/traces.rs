@@ -47,7 +47,7 @@ impl Traces {
         let spans = Targets::new()
             .with_target("kube_runtime::controller", LevelFilter::INFO)
             .with_target("kube_client::client::builder", LevelFilter::DEBUG)
-            .with_target("remoting::admin", LevelFilter::DEBUG);
+            .with_target("admin", LevelFilter::DEBUG);
         tracing_opentelemetry::layer()
             .with_tracer(self.0.tracer("operator"))
             .with_filter(spans)

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use remoting::system_properties::SystemProperties;
+use config::system_properties::SystemProperties;
 use remoting::{ClientConfig, Tls, tls};
 
 use crate::admin;

@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::Admin;
 use anyhow::{Context, Result};
 use clap::Args;
-use remoting::{Admin, ClientConfig, RemotingClient, listen};
+use remoting::{ClientConfig, RemotingClient, listen};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use config::properties::Properties;
 use operator_core::api::{GROUP, MAX_NAME_LENGTH, VERSION};
 use operator_core::validate::{Defaults, validate};
-use remoting::properties::Properties;
 use serde_json::{Map, Value, json};
 
 use crate::local::manifest;

@@ -6,24 +6,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
-use clap::Args;
-use remoting::admin::{
+use admin::{
     Admin, Error, Message, Sent, TEMPLATE_TOPIC, TOOLS_GROUP, publish_queues, send_to, unique_id,
 };
-use remoting::protocol::body::{
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, GetConsumerListByGroupResponseBody, HeartbeatData,
     MessageModel, MessageQueue, PERM_READ, SubscriptionData, TopicRouteData,
 };
-use remoting::protocol::compression::DecompressError;
-use remoting::protocol::header::{
+use protocol::compression::DecompressError;
+use protocol::header::{
     GetConsumerListByGroupRequestHeader, PullMessageRequestHeader, PullMessageResponseHeader,
     UnregisterClientRequestHeader,
 };
-use remoting::protocol::message::{
-    java_string_hash, property, pull_sys_flag, push_property, records,
-};
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::message::{java_string_hash, property, pull_sys_flag, push_property, records};
+use protocol::{RemotingCommand, request_code, response_code};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -710,7 +708,7 @@ async fn read(
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::{BrokerData, QueueData};
+    use protocol::body::{BrokerData, QueueData};
 
     use super::*;
 

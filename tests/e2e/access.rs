@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin::Admin;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt as _;
 use operator_core::api::RocketCluster;
-use remoting::admin::Admin;
-use remoting::protocol::body::TopicConfig;
+use protocol::body::TopicConfig;
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 

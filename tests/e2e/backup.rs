@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use admin::send_to;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::api::{RocketBackup, RocketCluster, Role};
-use remoting::admin::send_to;
-use remoting::protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::kubernetes::{Space, is_ready, until};

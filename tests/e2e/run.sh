@@ -60,9 +60,9 @@ export E2E_GRPC_CLIENT=$(dirname "$clients")/grpc-client
 archives=$(mktemp -d)
 export MAX_MIB=40 # programs of the profile `quick` are larger than those of a release
 export KUBECACHEDIR=$archives/kubectl # otherwise kubectl would use its cache of an earlier cluster with the same address
-"$e2e/../../images/build.sh" "$archives"
+"$e2e/images.sh" "$archives"
 mkdir "$archives/next" # the same programs with another tag, for rolling restarts
-TAG=$TAG-next "$e2e/../../images/build.sh" "$archives/next" operator mqnamesrv mqbroker >/dev/null
+TAG=$TAG-next "$e2e/images.sh" "$archives/next" operator mqnamesrv mqbroker >/dev/null
 
 if [ -n "${E2E_KUBECONFIG:-}" ]; then
   export KUBECONFIG=$E2E_KUBECONFIG

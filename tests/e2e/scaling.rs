@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use admin::Admin;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use operator_core::api::RocketCluster;
-use remoting::admin::Admin;
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 

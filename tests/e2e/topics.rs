@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin::Admin;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
 use operator_core::api::{DeclaredStatus, RocketConsumerGroup, RocketTopic};
-use remoting::admin::Admin;
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::{Value, json};
 
@@ -120,7 +120,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
 
     let before = brokers(&space).await?;
     let first = before.get("demo-broker-0-0").context("no broker")?;
-    let unmanaged = remoting::protocol::body::TopicConfig::new("unmanaged", 5, 6);
+    let unmanaged = protocol::body::TopicConfig::new("unmanaged", 5, 6);
     admin().create_topic(first, &unmanaged).await?;
     admin().delete_topic_in_broker(first, "orders").await?;
     until_queues(&space, "orders", 3).await?;

@@ -1,12 +1,12 @@
-//! The functions of `remoting::admin` with a running cluster of one name server and one broker.
+//! The functions of `admin` with a running cluster of one name server and one broker.
 
 use std::collections::BTreeMap;
 
-use remoting::RemotingCommand;
-use remoting::protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
-use remoting::protocol::header::{SendMessageRequestHeaderV2, SendMessageResponseHeader};
-use remoting::protocol::message::{MessageId, property, push_property};
-use remoting::protocol::{request_code, response_code};
+use protocol::RemotingCommand;
+use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
+use protocol::header::{SendMessageRequestHeaderV2, SendMessageResponseHeader};
+use protocol::message::{MessageId, property, push_property};
+use protocol::{request_code, response_code};
 
 use crate::rig::{PATIENCE, Rig};
 

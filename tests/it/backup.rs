@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
+use admin::{publish_queues, send_to};
 use backup::{Objects, Source, restore};
 use broker::Broker;
 use broker::config::FlushDiskType;
-use remoting::admin::{publish_queues, send_to};
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
 use crate::rig::{PATIENCE, Rig, broker_config};
 

@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use remoting::RemotingCommand;
-use remoting::protocol::{SerializeType, request_code, response_code};
+use protocol::RemotingCommand;
+use protocol::{SerializeType, request_code, response_code};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

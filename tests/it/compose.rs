@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use broker::config::{BrokerConfig, BrokerRole};
+use config::properties::environment_name;
 use namesrv::NamesrvConfig;
-use remoting::properties::environment_name;
 use serde_json::Value;
 
 fn root() -> PathBuf {
@@ -243,10 +243,7 @@ fn its_name_servers_know_every_key_and_are_published() {
         seen += 1;
         let mut config = NamesrvConfig::default();
         let text = fs::read(config_file(service)).unwrap();
-        for property in remoting::properties::Properties::parse(&text)
-            .unwrap()
-            .iter()
-        {
+        for property in config::properties::Properties::parse(&text).unwrap().iter() {
             assert!(
                 config.set(&property.key, &property.value).unwrap(),
                 "{name}: unknown key {}",

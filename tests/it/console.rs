@@ -5,15 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use admin::Admin;
+use admin::{publish_queues, send_to};
 use broker::config::Hidden;
-use remoting::admin::{publish_queues, send_to};
-use remoting::protocol::body::{
+use protocol::RemotingCommand;
+use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
     TopicConfig, UserInfo,
 };
-use remoting::protocol::header::RegisterBrokerRequestHeader;
-use remoting::protocol::request_code;
-use remoting::{Admin, Credentials, RemotingCommand};
+use protocol::header::RegisterBrokerRequestHeader;
+use protocol::request_code;
+use remoting::Credentials;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -9,8 +9,9 @@ use std::io::Read;
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-use remoting::protocol::{json, request_code as code, response_code};
-use remoting::{ClientConfig, RemotingClient, RemotingCommand};
+use protocol::RemotingCommand;
+use protocol::{json, request_code as code, response_code};
+use remoting::{ClientConfig, RemotingClient};
 use serde_json::Value;
 
 use crate::rig::{PATIENCE, Rig};
@@ -34,8 +35,8 @@ fn command(hex: &str) -> RemotingCommand {
 
 /// The recorded requests, without those that servers sent to clients.
 fn exchanges() -> Vec<Exchange> {
-    let path =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../remoting/tests/fixtures/frames.jsonl.gz");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../crates/protocol/tests/fixtures/frames.jsonl.gz");
     let mut text = String::new();
     GzDecoder::new(std::fs::File::open(path).unwrap())
         .read_to_string(&mut text)

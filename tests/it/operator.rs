@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use admin::{Admin, send_to};
 use broker::Broker;
 use broker::config::{BrokerConfig, BrokerRole, Source};
 use namesrv::{NameServer, NamesrvConfig};
@@ -12,10 +13,10 @@ use operator_core::plan::{Replication, ServerReport};
 use operator_core::security;
 use operator_core::topics::{BrokerGroup, Change, Declaration, Declared as _, Kind, plan};
 use operator_core::validate::{Defaults, validate};
-use remoting::admin::{Admin, send_to};
-use remoting::protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
-use remoting::protocol::request_code;
-use remoting::{ClientConfig, Credentials, RemotingClient, RemotingCommand};
+use protocol::RemotingCommand;
+use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
+use protocol::request_code;
+use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::json;
 
 use crate::rig::{PATIENCE, Rig, broker_config};
@@ -317,7 +318,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let here = folder.path().to_str().unwrap();
     let arguments = arguments.map(|text| text.replace("/etc/rocketmq-tls", here).into());
     let program = std::iter::once("mqbroker".into());
-    let options = remoting::start_line::read(program.chain(arguments), |_| None)
+    let options = config::start_line::read(program.chain(arguments), |_| None)
         .unwrap()
         .properties
         .tls();

@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use broker::config::BrokerRole;
 use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
 use fault_proxy::{Direction, Faults, Proxy};
-use remoting::protocol::{request_code, response_code};
-use remoting::{Admin, ClientConfig, RemotingClient, RemotingCommand};
+use protocol::RemotingCommand;
+use protocol::{request_code, response_code};
+use remoting::{ClientConfig, RemotingClient};
 use store::{Clock, SystemClock};
 
 const PATIENCE: Duration = Duration::from_secs(20);

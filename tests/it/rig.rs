@@ -4,9 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::Admin;
 use broker::{Broker, BrokerConfig};
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::{Admin, ClientConfig, RemotingClient, RemotingCommand};
+use protocol::RemotingCommand;
+use remoting::{ClientConfig, RemotingClient};
 
 /// Longer than any call takes on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,8 +1,8 @@
 //! When the creation of a topic is acknowledged, the topic has a route, so that new clients can use it at once.
 
-use remoting::RemotingCommand;
-use remoting::protocol::header::SendMessageRequestHeaderV2;
-use remoting::protocol::{request_code, response_code};
+use protocol::RemotingCommand;
+use protocol::header::SendMessageRequestHeaderV2;
+use protocol::{request_code, response_code};
 
 use crate::rig::Rig;
 

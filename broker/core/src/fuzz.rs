@@ -1,4 +1,4 @@
-//! Reads random bytes as data about popped messages. The fuzzer in `fuzz/` calls these functions without limit, the tests
+//! Reads random bytes as data about popped messages. The fuzzer in `tests/fuzz/` calls these functions without limit, the tests
 //! below a limited number of times.
 
 use crate::leases::handle::Handle;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use protocol::response_code;
 use remoting::RemotingClient;
-use remoting::protocol::response_code;
 use store::{Store, Watermarks};
 use tokio::sync::Semaphore;
 

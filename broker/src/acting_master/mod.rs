@@ -14,7 +14,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::{Admin, RemotingClient};
+use admin::Admin;
+use remoting::RemotingClient;
 
 use self::rule::{Members, Step, View, Watch};
 use self::sender::Sender;

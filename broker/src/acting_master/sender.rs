@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use remoting::protocol::body::TopicRouteData;
-use remoting::protocol::header::SendMessageRequestHeaderV2;
-use remoting::protocol::message::{property, sys_flag};
-use remoting::protocol::{RemotingCommand, request_code, response_code};
-use remoting::{Admin, RemotingClient};
+use protocol::body::TopicRouteData;
+use protocol::header::SendMessageRequestHeaderV2;
+use protocol::message::{property, sys_flag};
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::RemotingClient;
 use tokio::runtime::Handle;
 
 use crate::State;
@@ -205,7 +206,7 @@ impl OtherMasters for Sender {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::{BrokerData, QueueData};
+    use protocol::body::{BrokerData, QueueData};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The group's rows in `/metrics` and in the runtime information.
 
+use protocol::body::DLedgerState;
 use remoting::metrics::Page;
-use remoting::protocol::body::DLedgerState;
 
 use super::service::Group;
 
@@ -62,7 +62,7 @@ impl Group {
             (
                 "member_lag_bytes",
                 "bytes of the leader's log that a member does not have yet",
-                (|m| m.lag_bytes) as fn(&remoting::protocol::body::DLedgerMember) -> i64,
+                (|m| m.lag_bytes) as fn(&protocol::body::DLedgerMember) -> i64,
             ),
             (
                 "member_active",

@@ -19,7 +19,7 @@ use broker_raft::member::{
     Error, Member, Output, Refused, Role, Settings, Status, TICK_MS, Unfit, Watermark,
 };
 use parking_lot::{Condvar, Mutex};
-use remoting::protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
+use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 use store::Store;
 
 use super::health::{LogState, Pulse, Room};

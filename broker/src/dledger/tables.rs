@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use broker_raft::entry::Kind;
 use parking_lot::{Condvar, Mutex};
-use remoting::protocol::body::TopicConfig;
+use protocol::body::TopicConfig;
 use store::{FRAME_HEADER, PutError, Store};
 use tokio::sync::watch;
 

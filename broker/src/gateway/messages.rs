@@ -13,12 +13,12 @@ use grpc::message::{
     TelemetryCommand, Timestamp, digest, encoding, message_type,
 };
 use md5::Digest as _;
-use remoting::protocol::compression::decompress;
-use remoting::protocol::header::{CheckTransactionStateRequestHeader, PopMessageResponseHeader};
-use remoting::protocol::message::{
+use protocol::compression::decompress;
+use protocol::header::{CheckTransactionStateRequestHeader, PopMessageResponseHeader};
+use protocol::message::{
     MessageId, RecordView, java_string_hash, properties, property, push_property, records, sys_flag,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use crate::leases::handle::Handle;
 use crate::leases::queue::BatchId;
@@ -556,7 +556,7 @@ mod tests {
 
     use flate2::Compression;
     use flate2::write::{GzEncoder, ZlibEncoder};
-    use remoting::protocol::message::{Record, find_property};
+    use protocol::message::{Record, find_property};
 
     use super::*;
 

@@ -16,13 +16,13 @@ use futures::{SinkExt, StreamExt};
 use grpc::message::*;
 use grpc::{Caller, Failure, Limits, Messages, code};
 use parking_lot::Mutex;
-use remoting::protocol::header::{
+use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     ConsumerSendMsgBackRequestHeader, EndTransactionRequestHeader, PopMessageRequestHeader,
     RecallMessageRequestHeader, RecallMessageResponseHeader, SendMessageResponseHeader,
 };
-use remoting::protocol::message::{RecordView, sys_flag};
-use remoting::protocol::{RemotingCommand, request_code};
+use protocol::message::{RecordView, sys_flag};
+use protocol::{RemotingCommand, request_code};
 use remoting::signature::Secret;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

@@ -8,7 +8,7 @@ use grpc::code;
 use grpc::message::{
     Address, Broker, Endpoints, MessageQueue, Resource, Status, permission, scheme,
 };
-use remoting::protocol::body::{BrokerData, QueueData, TopicRouteData};
+use protocol::body::{BrokerData, QueueData, TopicRouteData};
 
 use super::messages;
 use crate::State;

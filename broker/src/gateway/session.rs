@@ -10,15 +10,15 @@ use futures::channel::mpsc::Sender;
 use grpc::message::{Status, TelemetryCommand, client_type};
 use grpc::{Caller, Failure, code};
 use parking_lot::Mutex;
-use remoting::InvokeError;
-use remoting::protocol::body::{
+use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
     SubscriptionData,
 };
-use remoting::protocol::message::java_string_hash;
-use remoting::protocol::{
+use protocol::message::java_string_hash;
+use protocol::{
     LanguageCode, RemotingCommand, VERSION, request_code, response_code, version_number,
 };
+use remoting::InvokeError;
 use remoting::signature::ACCESS_KEY;
 use remoting::within::Within;
 

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 use serde::{Deserialize, Serialize};
 use store::Store;
 
@@ -406,8 +406,8 @@ pub(super) async fn ask_stock_range(
     address: &str,
 ) -> Result<Option<(u64, u64)>, String> {
     let answer = ask_stock(client, address, request_code::GET_BROKER_RUNTIME_INFO).await?;
-    let table: remoting::protocol::body::KVTable =
-        remoting::protocol::json::from_slice(&answer.body).map_err(|e| e.to_string())?;
+    let table: protocol::body::KVTable =
+        protocol::json::from_slice(&answer.body).map_err(|e| e.to_string())?;
     let figure = |key: &str| table.table.get(key)?.parse::<i64>().ok();
     // An empty log begins at -1.
     let end = |key| figure(key).map(|at| at.max(0).unsigned_abs());

@@ -8,8 +8,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use admin::Admin;
 use futures::future::join_all;
-use remoting::admin::Admin;
 use store::{LastStop, Store};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

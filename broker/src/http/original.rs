@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use protocol::body::ConsumeType;
+use protocol::version_name;
 use remoting::metrics::{Labels, Page};
-use remoting::protocol::body::ConsumeType;
-use remoting::protocol::version_name;
 
 use super::lag::{self, Backlog};
 use crate::State;

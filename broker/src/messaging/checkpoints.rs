@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::json;
-use remoting::protocol::message::{RecordView, property};
+use protocol::json;
+use protocol::message::{RecordView, property};
 use serde::Deserialize;
 use store::PutError;
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use remoting::protocol::message::{RecordView, property};
+use protocol::message::{RecordView, property};
 use store::{ConsumeQueue, NewestRecord, NewestRecords, PutError, PutMessage, TagsCode, chain};
 
 use super::properties::{remove_properties, tags_code};

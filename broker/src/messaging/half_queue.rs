@@ -7,8 +7,8 @@
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use remoting::protocol::message::{RecordView, property, sys_flag};
-use remoting::protocol::response_code;
+use protocol::message::{RecordView, property, sys_flag};
+use protocol::response_code;
 use smallvec::SmallVec;
 use store::{Appended, PutError};
 

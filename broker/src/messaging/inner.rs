@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use remoting::protocol::message::{RecordView, set_property};
+use protocol::message::{RecordView, set_property};
 use smallvec::SmallVec;
 use store::{
     AppendPriority, Appended, ConsumeQueue, PutError, PutMessage, Store, TIMER_TOPIC, TagsCode,

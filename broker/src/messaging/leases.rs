@@ -5,8 +5,8 @@
 //! before it answers.
 
 use bytes::Bytes;
-use remoting::protocol::message::RecordView;
-use remoting::protocol::response_code;
+use protocol::message::RecordView;
+use protocol::response_code;
 use store::{Appended, PutError};
 
 use super::inner::own_topic;

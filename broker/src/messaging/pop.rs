@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use remoting::protocol::message::records;
+use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
     AppendPriority, Appended, ConsumeQueue, GetOutcome, GetRequest, GetResult, GetStatus, PutError,

@@ -3,11 +3,11 @@
 use std::num::NonZeroU32;
 use std::ops::Range;
 
-use remoting::protocol::message::{
+use protocol::message::{
     NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, find_property, java_string_hash, next_separator,
     property, remove_property,
 };
-use remoting::protocol::response_code;
+use protocol::response_code;
 use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
 
 use crate::refused::Refused;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use protocol::pull::{PullResponse, encode_pull_response};
+use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::protocol::pull::{PullResponse, encode_pull_response};
-use remoting::protocol::{RemotingCommand, response_code};
 use store::{GetOutcome, GetResult, GetStatus};
 
 use crate::State;

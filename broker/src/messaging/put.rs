@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
-use remoting::protocol::body::SubscriptionGroupConfig;
-use remoting::protocol::message::{batch_messages, push_property, set_property};
-use remoting::protocol::response_code;
-use remoting::protocol::send::SendHeader;
+use protocol::body::SubscriptionGroupConfig;
+use protocol::message::{batch_messages, push_property, set_property};
+use protocol::response_code;
+use protocol::send::SendHeader;
 use smallvec::SmallVec;
 use store::{AppendPriority, Appended, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 

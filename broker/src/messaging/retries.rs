@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use remoting::protocol::message::{
-    MessageIdBuffer, RecordView, find_property, property, set_property,
-};
+use protocol::message::{MessageIdBuffer, RecordView, find_property, property, set_property};
 use store::PutError;
 
 use super::inner::{append_inner, copy_of, own_topic};

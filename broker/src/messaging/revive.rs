@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use remoting::protocol::body::SubscriptionGroupConfig;
-use remoting::protocol::message::{RecordView, find_property, set_property};
+use protocol::body::SubscriptionGroupConfig;
+use protocol::message::{RecordView, find_property, set_property};
 use store::PutError;
 
 use super::checkpoints;

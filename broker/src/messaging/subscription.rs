@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocol::pull::PullHeader;
+use protocol::{request_code, response_code};
 use remoting::Connection;
-use remoting::protocol::pull::PullHeader;
-use remoting::protocol::{request_code, response_code};
 use remoting::server::Request;
 
 use crate::State;

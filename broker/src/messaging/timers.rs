@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use remoting::protocol::message::{find_property, set_property};
+use protocol::message::{find_property, set_property};
 use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
 
 use crate::State;
@@ -129,7 +129,7 @@ impl RecallHandle {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::message::push_property;
+    use protocol::message::push_property;
 
     use super::*;
 

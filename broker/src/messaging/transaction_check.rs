@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use protocol::header::CheckTransactionStateRequestHeader;
+use protocol::message::{MessageId, Record, RecordView};
+use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
-use remoting::protocol::header::CheckTransactionStateRequestHeader;
-use remoting::protocol::message::{MessageId, Record, RecordView};
-use remoting::protocol::{RemotingCommand, request_code};
 use store::PutError;
 
 use super::half_queue::{Move, move_half_messages};

@@ -3,7 +3,7 @@
 //!
 //! Upstream: `TransactionalMessageBridge`, `TransactionalMessageServiceImpl`, `EndTransactionProcessor`.
 
-use remoting::protocol::message::{
+use protocol::message::{
     RecordView, find_property, property, push_property, remove_property, set_property, sys_flag,
 };
 
@@ -237,7 +237,7 @@ pub(crate) fn op_fates<'a>(record: &RecordView<'a>) -> impl Iterator<Item = (i64
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::message::Record;
+    use protocol::message::Record;
 
     use super::*;
 

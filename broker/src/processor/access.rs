@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remoting::Connection;
-use remoting::protocol::body::{
+use protocol::body::{
     BatchAckMessageRequestBody, CreateTopicListRequestBody, HeartbeatData, LockBatchRequestBody,
     SubscriptionGroupConfig, SubscriptionGroupList,
 };
-use remoting::protocol::{HeaderView, json, request_code as code, response_code};
+use protocol::{HeaderView, json, request_code as code, response_code};
+use remoting::Connection;
 use remoting::server::Request;
 use remoting::signature::{Secret, Signed};
 use tokio_util::sync::CancellationToken;

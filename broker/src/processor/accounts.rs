@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, ok};
 use crate::State;

@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use remoting::protocol::body::DataVersion;
-use remoting::protocol::json::{self, KeyStyle};
-use remoting::protocol::{HeaderError, RemotingCommand, response_code};
+use protocol::body::DataVersion;
+use protocol::json::{self, KeyStyle};
+use protocol::{HeaderError, RemotingCommand, response_code};
 
 pub(crate) use crate::refused::Refused;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
+use protocol::{RemotingCommand, request_code};
 use remoting::connection::Connection;
-use remoting::protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
-use remoting::protocol::{RemotingCommand, request_code};
 
 use super::answer::{Answer, Fields, body, ok};
 use crate::State;
@@ -192,8 +192,8 @@ fn notify_members(broker: &State, group: &str) {
 mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
 
+    use protocol::response_code;
     use remoting::RemotingClient;
-    use remoting::protocol::response_code;
     use store::Clock;
 
     use super::*;

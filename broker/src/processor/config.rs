@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use remoting::properties::Properties;
-use remoting::protocol::{RemotingCommand, response_code};
+use ::config::properties::Properties;
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Refused};
 use crate::State;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::{
+use protocol::body::{
     Connection as ConnectionBody, ConsumerConnection, ProducerConnection, ProducerInfo,
     ProducerTableInfo,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, ok_json};
 use crate::State;

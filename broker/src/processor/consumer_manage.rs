@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::{
+use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 use store::Boundary;
 
 use super::answer::{Answer, Fields, Refused, body, ok, ok_json};

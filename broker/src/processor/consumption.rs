@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use remoting::protocol::body::{
+use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
     QuerySubscriptionResponseBody, QueueTimeSpan, SubscriptionData, TopicList,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, ok, ok_json, ok_keyed};
 use crate::State;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use broker_raft::entry::{Change, Conf};
 use broker_raft::member::{self, Role};
-use remoting::protocol::header::{
+use protocol::header::{
     DLedgerAddMemberRequestHeader, DLedgerRemoveMemberRequestHeader,
     DLedgerTransferLeadershipRequestHeader,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Refused, ok, ok_json};
 use crate::config::{id_of, name_of};

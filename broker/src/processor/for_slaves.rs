@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::RemotingCommand;
+use protocol::RemotingCommand;
 
 use super::answer::{Answer, Refused, ok, ok_json, ok_text};
 use super::consumer_manage::knows_offsets;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, page};
 use super::topics::delete_topics;

@@ -37,9 +37,9 @@ pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use protocol::command::ReplyTarget;
+use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
-use remoting::protocol::command::ReplyTarget;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::server::{Request, Service};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
-use remoting::Connection;
-use remoting::protocol::body::{BatchAckMessageRequestBody, BrokerData};
-use remoting::protocol::command::ReplyKey;
-use remoting::protocol::header::{
+use protocol::body::{BatchAckMessageRequestBody, BrokerData};
+use protocol::command::ReplyKey;
+use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
     PollingInfoRequestHeader, PollingInfoResponseHeader, PopMessageRequestHeader,
     PopMessageResponseHeader,
 };
-use remoting::protocol::message::{Record, property, records, set_property};
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
+use protocol::message::{Record, property, records, set_property};
+use protocol::{RemotingCommand, json, request_code, response_code};
+use remoting::Connection;
 use remoting::server::Request;
 
 use super::Local;

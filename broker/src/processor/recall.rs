@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::message::push_property;
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::message::push_property;
+use protocol::{RemotingCommand, response_code};
 use store::TIMER_DEL_UNIQKEY;
 
 use super::answer::{Answer, Fields, Refused, ok};

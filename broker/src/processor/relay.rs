@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::body::GetConsumerStatusBody;
-use remoting::protocol::json::{self, KeyStyle};
-use remoting::protocol::message::MessageId;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::body::GetConsumerStatusBody;
+use protocol::json::{self, KeyStyle};
+use protocol::message::MessageId;
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
 
 use super::answer::{Answer, Fields, Refused};

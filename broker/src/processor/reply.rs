@@ -7,13 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remoting::protocol::header::{
+use admin::Admin;
+use protocol::header::{
     ReplyMessageRequestHeader, SendMessageRequestHeader, SendMessageRequestHeaderV2,
     SendMessageResponseHeader,
 };
-use remoting::protocol::message::{MessageId, find_property, property, set_property};
-use remoting::protocol::{RemotingCommand, request_code, response_code};
-use remoting::{Admin, Connection};
+use protocol::message::{MessageId, find_property, property, set_property};
+use protocol::{RemotingCommand, request_code, response_code};
+use remoting::Connection;
 
 use super::answer::{Answer, Refused};
 use crate::State;

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::{
+use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
-use remoting::protocol::json::{self, KeyStyle};
-use remoting::protocol::{LanguageCode, RemotingCommand, request_code, response_code};
+use protocol::json::{self, KeyStyle};
+use protocol::{LanguageCode, RemotingCommand, request_code, response_code};
 use store::Boundary;
 
 use super::answer::{Answer, Fields, Refused};

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 
+use protocol::{RemotingCommand, request_code as code};
 use remoting::Connection;
-use remoting::protocol::{RemotingCommand, request_code as code};
 
 use super::access::{self, Needs};
 use super::answer::{Answer, Refused};
@@ -652,9 +652,9 @@ mod tests {
             credentials.sign(&mut command);
         }
         let frame = command.to_frame();
-        let (kind, header, body) = remoting::protocol::frame::split_frame(&frame[4..]).unwrap();
+        let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
         let request = remoting::Request {
-            header: remoting::protocol::HeaderView::parse(kind, header).unwrap(),
+            header: protocol::HeaderView::parse(kind, header).unwrap(),
             body,
             serialize_type: kind,
             frame_len: frame.len(),

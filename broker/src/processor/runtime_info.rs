@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::body::KVTable;
-use remoting::protocol::{RemotingCommand, VERSION};
+use protocol::body::KVTable;
+use protocol::{RemotingCommand, VERSION};
 
 use super::answer::{Answer, ok_json};
 use crate::context::Context;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::message::{RecordView, find_property, property};
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::message::{RecordView, find_property, property};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, ok};
 use crate::State;

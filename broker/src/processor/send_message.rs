@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use protocol::request_code;
+use protocol::send::SendHeader;
 use remoting::Connection;
-use remoting::protocol::request_code;
-use remoting::protocol::send::SendHeader;
 use remoting::server::Request;
 
 use super::answer::Refused;

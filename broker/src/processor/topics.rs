@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::{
+use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, TopicConfig, TopicFilterType, TopicList, TopicOffset,
     TopicStatsTable,
 };
-use remoting::protocol::{RemotingCommand, response_code};
+use protocol::{RemotingCommand, response_code};
 
 use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, ok_keyed, page};
 use crate::State;

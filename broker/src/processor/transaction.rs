@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use protocol::header::EndTransactionRequestHeader;
+use protocol::message::{MessageId, RecordView};
+use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::protocol::header::EndTransactionRequestHeader;
-use remoting::protocol::message::{MessageId, RecordView};
-use remoting::protocol::{RemotingCommand, response_code};
 use remoting::server::Request;
 
 use super::answer::{Answer, Fields, Refused, ok};

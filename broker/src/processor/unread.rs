@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use remoting::protocol::RemotingCommand;
-use remoting::protocol::body::{UnreadByGroup, UnreadMessages};
+use protocol::RemotingCommand;
+use protocol::body::{UnreadByGroup, UnreadMessages};
 
 use super::answer::{Answer, Refused, ok_json};
 use super::consumption::subscribed_topic;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::RemotingCommand;
+use protocol::RemotingCommand;
 
 use super::answer::{Answer, Fields, Refused, ok, ok_json};
 use crate::State;

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use remoting::protocol::body::{AclInfo, UserInfo};
-use remoting::protocol::{HeaderView, RemotingCommand, frame, request_code, response_code};
+use protocol::body::{AclInfo, UserInfo};
+use protocol::{HeaderView, RemotingCommand, frame, request_code, response_code};
 use remoting::signature::{ACCESS_KEY, Signed};
 use remoting::{ClientConfig, RemotingClient};
 

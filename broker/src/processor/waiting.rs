@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use protocol::command::ReplyKey;
+use protocol::response_code;
 use remoting::Connection;
-use remoting::protocol::command::ReplyKey;
-use remoting::protocol::response_code;
 use remoting::server::Request;
 
 use crate::State;

@@ -10,12 +10,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::body::{
+use admin::Admin;
+use protocol::body::{
     ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
     MessageRequestModeSerializeWrapper,
 };
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
-use remoting::{Admin, Outage, RemotingClient};
+use protocol::{RemotingCommand, json, request_code, response_code};
+use remoting::{Outage, RemotingClient};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

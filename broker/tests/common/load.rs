@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use remoting::admin::Admin;
+use admin::Admin;
+use protocol::header::SendMessageRequestHeader;
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::header::SendMessageRequestHeader;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 use tokio::task::JoinHandle;
 
 use super::until;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use backup::{Objects, Source, restore};
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
 use crate::common::load::{Acknowledged, Load, TOPIC};
 use crate::common::until;

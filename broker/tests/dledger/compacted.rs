@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use protocol::body::TopicConfig;
+use protocol::response_code;
 use remoting::client::RemotingClient;
-use remoting::protocol::body::TopicConfig;
-use remoting::protocol::response_code;
 
 use crate::common::load::{CALL_LIMIT, message};
 use crate::common::until;

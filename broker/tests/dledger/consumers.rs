@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use remoting::admin::{Admin, Message};
+use admin::{Admin, Message};
+use protocol::body::DelayOffsetSerializeWrapper;
+use protocol::{RemotingCommand, json, request_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::body::DelayOffsetSerializeWrapper;
-use remoting::protocol::{RemotingCommand, json, request_code};
 
 use crate::common::load::{CALL_LIMIT, Found, QUEUES, TOPIC, check, message, place};
 use crate::common::until;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::Broker;
-use remoting::protocol::body::DLedgerStatus;
+use protocol::body::DLedgerStatus;
 use store::{Disk, RealDisk};
 
 use crate::common::{LIMIT, until};

@@ -7,11 +7,11 @@ use std::process::Command;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use broker::{Broker, BrokerConfig};
 use namesrv::NameServer;
-use remoting::admin::Admin;
+use protocol::body::{DLedgerState, DLedgerStatus};
 use remoting::client::RemotingClient;
-use remoting::protocol::body::{DLedgerState, DLedgerStatus};
 use store::{Disk, SystemClock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 

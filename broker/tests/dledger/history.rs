@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use remoting::admin::Admin;
+use admin::Admin;
+use protocol::response_code;
 use remoting::client::RemotingClient;
-use remoting::protocol::response_code;
 use tokio::task::JoinHandle;
 
 use crate::common::load::{CALL_LIMIT, Found, Place, QUEUES, TOPIC, message, place};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use remoting::protocol::body::{DLedgerState, DLedgerStatus};
+use protocol::body::{DLedgerState, DLedgerStatus};
 
 use crate::common::LIMIT;
 use crate::group::{Cluster, SENDERS};

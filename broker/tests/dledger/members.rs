@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use remoting::protocol::body::DLedgerStatus;
+use protocol::body::DLedgerStatus;
 
 use crate::common::until;
 use crate::group::Cluster;

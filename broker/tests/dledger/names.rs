@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::Request;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::{self, ServerConfig, Service};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

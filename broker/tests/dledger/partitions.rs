@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use fault_proxy::{Direction, Faults, Proxy};
+use protocol::body::DLedgerState;
+use protocol::response_code;
 use remoting::client::RemotingClient;
-use remoting::protocol::body::DLedgerState;
-use remoting::protocol::response_code;
 
 use crate::common::load::{CALL_LIMIT, message, read_all};
 use crate::common::{Draw, number, until};

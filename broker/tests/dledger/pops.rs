@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message, place};
 use crate::common::until;

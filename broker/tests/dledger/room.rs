@@ -14,7 +14,7 @@ async fn a_follower_without_room_goes_on_voting_and_goes_on_when_there_is_room()
     cluster.nodes[1].start();
     cluster.nodes[2].start();
     let load = cluster.load();
-    let all = |s: &remoting::protocol::body::DLedgerStatus| s.members.iter().all(|m| m.sure);
+    let all = |s: &protocol::body::DLedgerStatus| s.members.iter().all(|m| m.sure);
     cluster.leader(|s| s.self_id == "n1" && all(s)).await;
     load.acknowledged(100).await;
     disk.set(write(Ill::Fails(ENOSPC)));

@@ -1,7 +1,7 @@
 //! Leaders that are paused (SIGSTOP), and leaders that are asked to stop.
 
+use protocol::body::DLedgerState;
 use remoting::client::RemotingClient;
-use remoting::protocol::body::DLedgerState;
 
 use crate::common::load::{CALL_LIMIT, message, place, read_all};
 use crate::common::{LIMIT, until};

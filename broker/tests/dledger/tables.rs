@@ -5,12 +5,10 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use remoting::admin::{Admin, Error};
+use admin::{Admin, Error};
+use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::body::{
-    CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo,
-};
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 
 use crate::common::load::{Acknowledged, CALL_LIMIT, TOPIC, message, place};
 use crate::common::until;

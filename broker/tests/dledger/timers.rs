@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use protocol::response_code;
 use remoting::client::RemotingClient;
-use remoting::protocol::response_code;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
 use crate::common::until;

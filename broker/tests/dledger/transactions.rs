@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
 use crate::common::until;

@@ -7,7 +7,7 @@ use broker::agreement::{Changes, DeletedGroup, Group};
 use broker::dledger::tables::{Ledger, Saved, Tables};
 use broker_raft::entry::{Descriptor, Kind};
 use broker_raft::member::{Role, RoleNow};
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
 use crate::disk;
 use crate::world::World;

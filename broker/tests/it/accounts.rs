@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker::config::Hidden;
 use broker::{Broker, BrokerConfig};
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 
 use crate::support::{Client, message, metric, small, start, until};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use broker::config::BrokerRole;
 use broker::{Broker, BrokerConfig};
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::message::RecordView;
+use protocol::{RemotingCommand, request_code as code, response_code};
 use store::Clock;
 
 use crate::admin::support::{Client, SetClock, producer, request};

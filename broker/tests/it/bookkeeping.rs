@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::message::RecordView;
+use protocol::{RemotingCommand, request_code, response_code};
 use store::TimerProgress;
 
 use crate::admin::support::{Rig, property};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
-use remoting::protocol::message::records;
-use remoting::protocol::{request_code as code, response_code};
+use protocol::message::records;
+use protocol::{request_code as code, response_code};
 
 use crate::admin::support::{Client as Admin, Rig, property};
 use crate::ha::support::{SEGMENT, level, master, points_at, same_log, slave};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use broker::processor::{SERVED_DIRECTLY, served};
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::support::{Client, message, small, start};
 

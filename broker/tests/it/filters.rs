@@ -2,12 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use remoting::protocol::body::{
-    ConsumeType, ConsumerData, HeartbeatData, MessageModel, SubscriptionData,
-};
-use remoting::protocol::json::KeyStyle;
-use remoting::protocol::message::records;
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
+use protocol::body::{ConsumeType, ConsumerData, HeartbeatData, MessageModel, SubscriptionData};
+use protocol::json::KeyStyle;
+use protocol::message::records;
+use protocol::{RemotingCommand, json, request_code, response_code};
 
 use crate::support::{Client, message, pull, small, start, until};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker::config::BrokerRole;
-use remoting::protocol::{request_code, response_code};
+use protocol::{request_code, response_code};
 
 use crate::admin::support::Rig;
 use crate::filling_disk::FillingDisk;

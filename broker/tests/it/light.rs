@@ -1,8 +1,8 @@
 //! Light queues (`%LMQ%…`): a message is in its own queue and in those that it names.
 
 use broker::BrokerConfig;
-use remoting::protocol::message::records;
-use remoting::protocol::{json, request_code as code};
+use protocol::message::records;
+use protocol::{json, request_code as code};
 
 use crate::admin::support::{Client as Admin, Rig, property};
 use crate::ha::support::{level, master, points_at, same_queues, slave};

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+use admin::Admin;
 use broker::BrokerConfig;
 use broker::config::BrokerRole;
-use remoting::protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
-use remoting::protocol::{RemotingCommand, json, request_code};
-use remoting::{Admin, RemotingClient};
+use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
+use protocol::{RemotingCommand, json, request_code};
+use remoting::RemotingClient;
 
 use crate::support::{Client, PATIENCE, name_server, small, start, until};
 

@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use broker::{Broker, BrokerConfig};
 use namesrv::{NameServer, NamesrvConfig};
+use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData};
+use protocol::message::{self, BatchMessage, MessageId, RecordView};
+use protocol::{RemotingCommand, SerializeType, json, request_code, response_code};
 use remoting::RemotingClient;
-use remoting::protocol::body::{
-    ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData,
-};
-use remoting::protocol::message::{self, BatchMessage, MessageId, RecordView};
-use remoting::protocol::{RemotingCommand, SerializeType, json, request_code, response_code};
 
 use crate::support::{self, Client, PATIENCE, metric, name_server, small, until};
 
@@ -934,7 +932,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         let sent = client.send("T", "", b"x").await;
         let id = MessageId::parse(ext(&sent, "msgId")).unwrap();
         assert_eq!(id.host, broker.state.node.store_host());
-        let admin = remoting::Admin::new(client.client.clone(), at.to_string());
+        let admin = admin::Admin::new(client.client.clone(), at.to_string());
         let found = admin
             .view_message(broker.state.node.address(), id.offset)
             .await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::request_code as code;
+use protocol::request_code as code;
 
 use crate::admin::support::{Rig, SetClock, producer, request};
 use crate::support::metric;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use broker::BrokerConfig;
 use broker::config::BrokerRole;
 use broker::topic::LEASE_TOPIC;
-use remoting::protocol::message::records;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::message::records;
+use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
 use crate::admin::support::{Client, Rig, SetClock, consumer, property, request};

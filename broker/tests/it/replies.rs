@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use remoting::protocol::body::{HeartbeatData, ProducerData};
-use remoting::protocol::json::{self, KeyStyle};
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::body::{HeartbeatData, ProducerData};
+use protocol::json::{self, KeyStyle};
+use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::support::{Client, name_server, small, start, until};
 

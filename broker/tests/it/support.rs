@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use broker::{Broker, BrokerConfig};
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::protocol::{RemotingCommand, SerializeType, request_code};
+use protocol::{RemotingCommand, SerializeType, request_code};
 use remoting::{ClientConfig, RemotingClient};
 
 /// Limit of every wait. Only a failing test reaches it, even on a busy machine.

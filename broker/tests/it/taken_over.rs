@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use broker::Broker;
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::message::RecordView;
+use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::support::{Client, message, pull, small, start};
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use admin::Admin;
 use broker::config::Hidden;
 use broker::{Broker, BrokerConfig};
-use remoting::admin::Admin;
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::accounts::{client, create};
 use crate::ha::support::{master, points_at, slave};

@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use namesrv::NameServer;
-use remoting::admin::Admin;
 use remoting::client::RemotingClient;
 
 use crate::common::load::{Acknowledged, Found, Load, TOPIC, check, read_all};

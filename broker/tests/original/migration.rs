@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use remoting::protocol::response_code;
+use protocol::response_code;
 
 use crate::rig::*;
 
@@ -45,7 +45,7 @@ struct Sent {
 
 /// A producer that updates its route for each message and uses the writable queues of brokers with a master.
 async fn produce(names: String, sent: Arc<Sent>) {
-    let admin = remoting::admin::Admin::new(remoting::client::RemotingClient::default(), names)
+    let admin = admin::Admin::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
     let mut last = Instant::now();
     for n in 0.. {
@@ -103,7 +103,7 @@ struct Read {
 }
 
 async fn consume(names: String, read: Arc<Read>) {
-    let admin = remoting::admin::Admin::new(remoting::client::RemotingClient::default(), names)
+    let admin = admin::Admin::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
     let mut next = [0_i64; QUEUES as usize];
     let mut last = Instant::now();

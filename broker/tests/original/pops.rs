@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
-use remoting::protocol::message::records;
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::message::records;
+use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::rig::*;
 

@@ -3,8 +3,8 @@
 
 use std::fmt::Write as _;
 
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
-use remoting::protocol::{RemotingCommand, request_code as code};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::{RemotingCommand, request_code as code};
 
 /// The cluster of the broker that is asked.
 pub(crate) const CLUSTER: &str = "mixed";

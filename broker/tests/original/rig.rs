@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::admin::Admin;
+use protocol::body::{ConsumerOffsetSerializeWrapper, SubscriptionGroupConfig};
+use protocol::header::SendMessageRequestHeader;
+use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::client::RemotingClient;
-use remoting::protocol::body::{ConsumerOffsetSerializeWrapper, SubscriptionGroupConfig};
-use remoting::protocol::header::SendMessageRequestHeader;
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
 
 pub(crate) const QUEUES: i32 = 4;
 pub(crate) const TOPIC: &str = "Moved";
@@ -271,8 +271,8 @@ impl Scene {
 
     /// Fills several log files with messages, and creates a delayed message, a group with offsets, and an empty topic.
     pub(crate) async fn fill(&self, address: &str, name: &str, count: i32) {
-        let topic = remoting::protocol::body::TopicConfig::new(TOPIC, QUEUES, 6);
-        let empty = remoting::protocol::body::TopicConfig::new(format!("Empty{name}"), 3, 6);
+        let topic = protocol::body::TopicConfig::new(TOPIC, QUEUES, 6);
+        let empty = protocol::body::TopicConfig::new(format!("Empty{name}"), 3, 6);
         for topic in [topic, empty] {
             until("a topic", async || {
                 self.admin.create_topic(address, &topic).await.is_ok()

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use admin::Admin;
 use broker::processor::{SERVED_DIRECTLY, served};
 use futures::stream::{self, StreamExt as _};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::{RemotingCommand, response_code};
 use remoting::Credentials;
-use remoting::admin::Admin;
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
-use remoting::protocol::{RemotingCommand, response_code};
 
 use crate::requests::{self, ADMINISTRATOR, Ask, PASSWORD};
 use crate::rig::*;

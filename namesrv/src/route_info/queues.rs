@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use remoting::protocol::body::QueueData;
+use protocol::body::QueueData;
 
 /// The queues of a topic on one broker.
 #[derive(Clone, Debug)]

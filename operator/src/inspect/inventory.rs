@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use admin::Admin;
 use operator_core::plan::scaling::{Inventory, Topic};
-use remoting::admin::Admin;
-use remoting::protocol::body::{DataVersion, TopicConfig};
+use protocol::body::{DataVersion, TopicConfig};
 
 /// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
 const MAX_REMEMBERED: usize = 1_000;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use admin::Admin;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use remoting::admin::Admin;
 
 use super::{admin, admin_of, masters_of};
 use crate::cli::Global;

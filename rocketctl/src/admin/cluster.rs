@@ -1,8 +1,8 @@
 //! The command `cluster list`, which shows the same as mqadmin's clusterList.
 
+use admin::Admin;
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use remoting::admin::Admin;
 use serde::Serialize;
 
 use super::{admin, block_on};

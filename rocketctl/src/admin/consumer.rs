@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin::{Admin, Error, behind, is_system_group};
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use remoting::admin::{Admin, Error, behind, is_system_group};
-use remoting::protocol::body::{ConsumeStats, MessageQueue};
-use remoting::protocol::response_code;
+use protocol::body::{ConsumeStats, MessageQueue};
+use protocol::response_code;
 use serde_json::{Value, json};
 
 use super::{admin, masters_of};

@@ -1,10 +1,10 @@
 //! The commands `message view` and `message query`.
 
+use admin::{Admin, Message};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use remoting::admin::{Admin, Message};
-use remoting::protocol::body::TopicRouteData;
-use remoting::protocol::message::MessageId;
+use protocol::body::TopicRouteData;
+use protocol::message::MessageId;
 use serde_json::{Value, json};
 
 use super::{admin, reachable, route};

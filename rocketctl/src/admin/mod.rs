@@ -1,4 +1,4 @@
-//! Administrative commands: requests of [`remoting::admin`] and their results as tables.
+//! Administrative commands: requests of [`admin`] and their results as tables.
 
 pub(crate) mod broker;
 pub(crate) mod cluster;
@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
+use admin::{Admin, masters};
+pub(crate) use admin::{MASTER_ID, reachable};
 use anyhow::{Context, Result};
-use remoting::admin::{Admin, masters};
-pub(crate) use remoting::admin::{MASTER_ID, reachable};
-use remoting::protocol::body::{ClusterInfo, TopicRouteData};
+use protocol::body::{ClusterInfo, TopicRouteData};
 use remoting::{ClientConfig, RemotingClient};
 
 use crate::local::state::{DataRoot, access_to};

@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use remoting::protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
+use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 
-use remoting::admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
+use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
 
 use super::{MASTER_ID, admin, masters_of, route};
 use crate::output::{Format, Table};

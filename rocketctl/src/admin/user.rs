@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, IsTerminal as _};
 
+use admin::{Admin, TOOLS_GROUP, is_valid_name};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
-use remoting::admin::{Admin, TOOLS_GROUP, is_valid_name};
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
 use super::{admin, admin_of, masters_of};

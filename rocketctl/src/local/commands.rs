@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::leaving;
 use super::manifest::{self, Manifest};
 use super::plan::Duty;
-use remoting::admin::Standing;
+use admin::Standing;
 
 use super::standing::standings;
 use super::state::{ClusterFolder, DataRoot, Phase, PodPhase, PodState, State, running, select};

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin::Admin;
 use anyhow::{Result, bail};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use operator_core::api::ScaleInStep;
@@ -16,7 +17,6 @@ use operator_core::plan::scaling::{Inventory, ScaleIn, Topic, Unread};
 use operator_core::plan::{Observed, ObservedPod, Plan, ServerReport, plan};
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{Closed, ValidatedCluster};
-use remoting::admin::Admin;
 
 use super::manifest::Manifest;
 use super::standing::admin;

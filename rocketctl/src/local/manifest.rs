@@ -305,7 +305,7 @@ fn check_name_server_config(
 }
 
 fn unknown_key<'a>(path: &str, key: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let near = remoting::properties::nearest(key, known);
+    let near = config::properties::nearest(key, known);
     let hint = near
         .map(|n| format!("; did you mean {n}?"))
         .unwrap_or_default();
@@ -452,7 +452,7 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
             } else if schema["additionalProperties"].is_object() {
                 check_shape(&schema["additionalProperties"], field, &inner, problems);
             } else {
-                let near = remoting::properties::nearest(
+                let near = config::properties::nearest(
                     name,
                     known.into_iter().flat_map(|k| k.keys().map(String::as_str)),
                 );

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::Admin;
 use futures::future::join_all;
 use operator_core::plan::MemberChange;
-use remoting::admin::Admin;
-use remoting::protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
+use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
 
 use super::plan::Pod;
 use super::standing::admin;
@@ -61,7 +61,7 @@ async fn leader(admin: &Admin, pods: &[Arc<Pod>]) -> Option<(String, DLedgerStat
     leaders.max_by_key(|(_, status)| status.term)
 }
 
-async fn ask(admin: &Admin, leader: &str, change: &MemberChange) -> remoting::admin::Result<()> {
+async fn ask(admin: &Admin, leader: &str, change: &MemberChange) -> admin::Result<()> {
     match change {
         MemberChange::Transfer { to } => admin.dledger_transfer_leadership(leader, Some(to)).await,
         MemberChange::Add { id, address } => admin.dledger_add_member(leader, id, address).await,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use config::properties::{Properties, environment_name};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -16,7 +17,6 @@ use operator_core::build::{
 };
 use operator_core::plan::ObservedPod;
 use operator_core::security::{Signs, Tls};
-use remoting::properties::{Properties, environment_name};
 use serde::{Deserialize, Serialize};
 
 use super::network::{Addresses, FIRST_BROKER, FIRST_NAME_SERVER, Network};
@@ -597,9 +597,7 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
             Some((key, value)) if value.trim_start().starts_with('/') => {
                 // A local path may contain characters that must be escaped.
                 let mapped = map_path(value.trim(), mounts);
-                out.push_str(
-                    remoting::properties::write([(key.trim(), mapped.as_str())]).trim_end(),
-                );
+                out.push_str(config::properties::write([(key.trim(), mapped.as_str())]).trim_end());
             }
             _ => out.push_str(line),
         }

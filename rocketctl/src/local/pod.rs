@@ -137,7 +137,7 @@ fn start(pod: &Pod) -> Result<Child> {
         let key = key.to_string_lossy();
         !key.starts_with("ROCKETMQ_")
             && key != "NAMESRV_ADDR"
-            && !remoting::system_properties::VARIABLES.contains(&&*key)
+            && !config::system_properties::VARIABLES.contains(&&*key)
     });
     command
         .arg(pod.program.command())

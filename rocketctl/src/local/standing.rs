@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use admin::{Admin, Standing, combine, elect};
 use futures::future::join_all;
-use remoting::admin::{Admin, Standing, combine, elect};
 use remoting::{ClientConfig, RemotingClient};
 
 use super::plan::{Pod, Program};

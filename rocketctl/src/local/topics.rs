@@ -78,9 +78,9 @@ impl Topics {
                 continue;
             }
             let table = match kind {
-                Kind::Topic => remoting::admin::Table::Topics,
-                Kind::ConsumerGroup => remoting::admin::Table::ConsumerGroups,
-                Kind::User => remoting::admin::Table::Users,
+                Kind::Topic => admin::Table::Topics,
+                Kind::ConsumerGroup => admin::Table::ConsumerGroups,
+                Kind::User => admin::Table::Users,
             };
             let admin = admin(name_servers);
             let masters = masters_of(&admin, None).await?;

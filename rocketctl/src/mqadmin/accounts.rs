@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
-use remoting::protocol::body::DataVersion;
-use remoting::protocol::{RemotingCommand, json as wire, request_code};
+use protocol::body::DataVersion;
+use protocol::{RemotingCommand, json as wire, request_code};
 use serde_json::json;
 
 use super::java::{self, Layout, Listing};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin::behind;
 use anyhow::{Result, bail};
-use remoting::admin::behind;
-use remoting::protocol::body::HARuntimeInfo;
-use remoting::protocol::{RemotingCommand, request_code};
+use protocol::body::HARuntimeInfo;
+use protocol::{RemotingCommand, request_code};
 use serde_json::{Value, json};
 
 use super::java::{self, Layout, Listing};

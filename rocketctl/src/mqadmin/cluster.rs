@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 use futures::future::join_all;
-use remoting::protocol::body::ClusterInfo;
+use protocol::body::ClusterInfo;
 use serde_json::json;
 
 use super::java::{self, Layout, Listing};

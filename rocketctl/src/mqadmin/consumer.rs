@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin::behind;
 use anyhow::{Context, Result, bail};
-use remoting::admin::behind;
-use remoting::protocol::LanguageCode;
-use remoting::protocol::body::{
+use protocol::LanguageCode;
+use protocol::body::{
     Connection, ConsumeStats, ConsumeType, ConsumerConnection, ConsumerRunningInfo, MessageModel,
     MessageQueue, SetMessageRequestModeRequestBody, SubscriptionGroupConfig, SubscriptionGroupList,
 };
-use remoting::protocol::version_name;
+use protocol::version_name;
 use serde_json::{Value, json};
 
 use super::java::{self, Layout, Listing};

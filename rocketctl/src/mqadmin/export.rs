@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin::{is_system_group, is_system_topic};
 use anyhow::{Context, Result, bail};
-use remoting::admin::{is_system_group, is_system_topic};
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
-use remoting::protocol::version_name;
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::version_name;
 use serde_json::{Value, json};
 
 use super::topic::is_for_retries;

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
+use admin::Message;
 use anyhow::{Context, Result};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use remoting::admin::Message;
-use remoting::protocol::body::{MessageQueue, PERM_INHERIT, PERM_READ, PERM_WRITE, TopicConfig};
+use protocol::body::{MessageQueue, PERM_INHERIT, PERM_READ, PERM_WRITE, TopicConfig};
 use serde_json::{Map, Value, json};
 
 /// Java's `String.format` for the conversions that the tools use, such as `%-20s`, `%04d`, `%11.2f` and `%.64s`.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use admin::{Message, track_type};
 use anyhow::{Context, Result, bail};
-use remoting::admin::{Message, track_type};
-use remoting::protocol::body::{ConsumeType, MessageQueue, PERM_READ, TopicRouteData};
-use remoting::protocol::header::PullMessageResponseHeader;
-use remoting::protocol::message::{MessageId, property};
+use protocol::body::{ConsumeType, MessageQueue, PERM_READ, TopicRouteData};
+use protocol::header::PullMessageResponseHeader;
+use protocol::message::{MessageId, property};
 use serde_json::{Value, json};
 
 use super::consumer::{connection, running_info};

@@ -22,11 +22,11 @@ use std::pin::Pin;
 use std::str::FromStr;
 use std::time::Duration;
 
+use admin::{Admin, Error};
 use anyhow::{Result, bail};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, FromArgMatches as _};
 use remoting::RemotingClient;
-use remoting::admin::{Admin, Error};
 
 use self::java::Listing;
 use crate::cli::Global;

@@ -1,8 +1,8 @@
 //! Commands for the offsets of consumer groups.
 
 use anyhow::{Context, Result, bail};
-use remoting::protocol::body::MessageQueue;
-use remoting::protocol::response_code::CONSUMER_NOT_ONLINE;
+use protocol::body::MessageQueue;
+use protocol::response_code::CONSUMER_NOT_ONLINE;
 use serde_json::json;
 
 use super::consumer::consumed;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use admin::{Admin, Message, Sent, send_to, unique_id};
 use anyhow::{Context, Result, bail};
-use remoting::admin::{Admin, Message, Sent, send_to, unique_id};
-use remoting::protocol::body::MessageQueue;
-use remoting::protocol::message::{property, push_property};
+use protocol::body::MessageQueue;
+use protocol::message::{property, push_property};
 use serde_json::json;
 
 use super::java::{self, Layout, Listing};

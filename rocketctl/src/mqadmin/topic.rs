@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
-use remoting::protocol::body::{
+use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
 };
 use serde_json::json;
@@ -214,7 +214,7 @@ fn text(queues: &BTreeMap<String, String>) -> String {
 /// Reads a JSON array from a file. Missing fields of its objects have their defaults.
 pub(super) fn read_list<T: serde::de::DeserializeOwned>(file: &str) -> Result<Vec<T>> {
     let text = std::fs::read(file).with_context(|| format!("cannot read {file}"))?;
-    let list: Vec<T> = remoting::protocol::json::from_slice(&text)
+    let list: Vec<T> = protocol::json::from_slice(&text)
         .with_context(|| format!("{file} is no JSON array of them"))?;
     if list.is_empty() {
         bail!("{file} lists nothing");

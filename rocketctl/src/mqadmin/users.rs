@@ -1,7 +1,7 @@
 //! Commands for the users of 5.3 and their permissions.
 
 use anyhow::{Result, bail};
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
 use super::accounts::brokers;

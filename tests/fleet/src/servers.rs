@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result};
 use bytes::BytesMut;
 use operator_core::build::config_hash;
 use parking_lot::Mutex;
-use remoting::protocol::body::{
+use protocol::body::{
     BrokerData, ClusterInfo, HAConnectionRuntimeInfo, HARuntimeInfo, KVTable, TopicConfig,
     TopicConfigSerializeWrapper,
 };
-use remoting::protocol::{RemotingCommand, request_code, response_code};
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, Request, ServerConfig, Service};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use remoting::protocol::body::DataVersion;
+use protocol::body::DataVersion;
 use remoting::signature::Secret;
 use remoting::stamp::Stamp;
 use serde::{Deserialize, Serialize};

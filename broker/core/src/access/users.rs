@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use remoting::protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
+use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use remoting::signature::Secret;
 use serde::{Deserialize, Serialize};
 

@@ -3,9 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use remoting::protocol::body::{
-    ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData,
-};
+use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
 
 use super::ClientChannelInfo;
 
@@ -383,7 +381,7 @@ impl State {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use remoting::protocol::LanguageCode;
+    use protocol::LanguageCode;
 
     use super::*;
 

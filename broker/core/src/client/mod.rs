@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use protocol::LanguageCode;
 use remoting::Connection;
-use remoting::protocol::LanguageCode;
 
 pub use consumer::{ConsumerGroup, ConsumerManager, Registration};
 pub use producer::ProducerManager;

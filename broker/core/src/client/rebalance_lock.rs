@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use remoting::protocol::body::MessageQueue;
+use protocol::body::MessageQueue;
 
 /// As upstream's `rocketmq.broker.rebalance.lockMaxLiveTime`. Clients renew their locks every 20 s.
 pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);

@@ -2,10 +2,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin::Admin;
+use admin::EXTERNAL_ADDRESSES;
 use parking_lot::Mutex;
-use remoting::admin::EXTERNAL_ADDRESSES;
-use remoting::protocol::body::TopicRouteData;
-use remoting::{Admin, RemotingClient};
+use protocol::body::TopicRouteData;
+use remoting::RemotingClient;
 
 /// Limit of the wait for a name server. Clients give up after 3 s.
 const TIMEOUT: Duration = Duration::from_secs(2);

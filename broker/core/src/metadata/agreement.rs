@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use remoting::protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
 use store::PutError;
 

@@ -13,8 +13,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use protocol::json;
 use remoting::Outage;
-use remoting::protocol::json;
 use serde::de::DeserializeOwned;
 
 /// Pause after a failed write. A new request for the same file ends it.

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use remoting::protocol::body::ConsumerOffsetSerializeWrapper;
+use protocol::body::ConsumerOffsetSerializeWrapper;
 
 /// Offsets of one group on one topic, by queue.
 type Queues = BTreeMap<i32, i64>;
@@ -108,7 +108,7 @@ pub fn returning(own: &mut OffsetTable, version: i64, slaves: &[ConsumerOffsetSe
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::DataVersion;
+    use protocol::body::DataVersion;
 
     use super::*;
 

@@ -5,9 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use remoting::protocol::body::{
-    MessageRequestModeSerializeWrapper, SetMessageRequestModeRequestBody,
-};
+use protocol::body::{MessageRequestModeSerializeWrapper, SetMessageRequestModeRequestBody};
 
 use crate::config_file::{self, Saver};
 

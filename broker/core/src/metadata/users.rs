@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use remoting::protocol::body::DataVersion;
+use protocol::body::DataVersion;
 use remoting::signature::Secret;
 use serde::{Deserialize, Serialize};
 use store::Clock;
@@ -363,7 +363,7 @@ impl UserManager {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::body::UserInfo;
+    use protocol::body::UserInfo;
 
     use super::*;
     use crate::agreement::OwnFiles;

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_raft::entry::MAX_MEMBERS;
-use remoting::properties::{self, Properties};
-use remoting::protocol::body::UserInfo;
+use config::properties::{self, Properties};
+use protocol::body::UserInfo;
 use remoting::tls::{self, Tls};
 use remoting::{Credentials, Resolver};
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use remoting::protocol::body::DataVersion;
+use protocol::body::DataVersion;
 use remoting::{ClientConfig, RemotingClient, Tls};
 use store::Clock;
 use tokio::sync::Notify;

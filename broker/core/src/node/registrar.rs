@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use remoting::protocol::body::TopicConfig;
+use protocol::body::TopicConfig;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Longest delay of an answer that waits for the registration of a new topic.

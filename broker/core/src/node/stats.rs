@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use remoting::protocol::body::{BrokerStatsData, BrokerStatsItem};
+use protocol::body::{BrokerStatsData, BrokerStatsItem};
 
 pub const TOPIC_PUT_NUMS: &str = "TOPIC_PUT_NUMS";
 pub const TOPIC_PUT_SIZE: &str = "TOPIC_PUT_SIZE";

@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::BytesMut;
+use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
+use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
-use remoting::protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
-use remoting::protocol::{RemotingCommand, SerializeType, response_code};
 use store::{Waiters, Watermarks};
 use tokio::sync::Notify;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use remoting::protocol::message::{RecordView, property, remove_property, tags_code};
+use protocol::message::{RecordView, property, remove_property, tags_code};
 use store::{AppendPriority, ConsumeQueue, PutError, PutMessage, Store, TagsCode};
 
 use crate::stats::BrokerStatsManager;

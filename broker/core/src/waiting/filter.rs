@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use remoting::protocol::message::{find_property, java_string_hash, property};
+use protocol::message::{find_property, java_string_hash, property};
 use smallvec::SmallVec;
 
 use crate::sql92::{Expression, SyntaxError};

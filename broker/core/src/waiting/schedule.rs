@@ -19,8 +19,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use remoting::protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
-use remoting::protocol::message::RecordView;
+use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
+use protocol::message::RecordView;
 use store::{Arrival, Clock, Store};
 
 use super::delivery::{BATCH_MESSAGES, Delivery, Failure, Target, batch_len};

@@ -18,8 +18,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use remoting::protocol::body::DataVersion;
-use remoting::protocol::message::{
+use protocol::body::DataVersion;
+use protocol::message::{
     RecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
 use store::{

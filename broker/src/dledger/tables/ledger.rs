@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-use remoting::protocol::body::TopicConfig;
+use protocol::body::TopicConfig;
 
 use crate::access::users::User;
 use crate::agreement::{Changes, Group, weight};

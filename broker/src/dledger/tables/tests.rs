@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use proptest::prelude::*;
-use remoting::protocol::body::SubscriptionGroupConfig;
+use protocol::body::SubscriptionGroupConfig;
 
 use super::*;
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use remoting::protocol::message::{property, remove_property};
+use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheck};
 use crate::delivery::{OtherMasters, Outgoing};
@@ -121,7 +121,7 @@ impl TransactionCheck {
 
 #[cfg(test)]
 mod tests {
-    use remoting::protocol::message::{Record, find_property};
+    use protocol::message::{Record, find_property};
 
     use super::*;
     use crate::messaging::transactions::prepare;

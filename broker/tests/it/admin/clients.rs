@@ -1,5 +1,5 @@
-use remoting::protocol::body::MessageModel;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::body::MessageModel;
+use protocol::{RemotingCommand, request_code as code, response_code};
 
 use super::support::{Rig, assert_recorded_shape, consumer, producer, recorded, value};
 use crate::support::{PATIENCE, until};
@@ -241,7 +241,7 @@ async fn relays_carry_the_clients_answer_back() {
         );
     }
     assert_eq!(
-        remoting::protocol::message::RecordView::parse(&asked.body)
+        protocol::message::RecordView::parse(&asked.body)
             .unwrap()
             .body,
         b"hello"

@@ -1,6 +1,6 @@
 use broker::processor::NOT_SERVED;
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{request_code as code, response_code};
+use protocol::message::RecordView;
+use protocol::{request_code as code, response_code};
 
 use super::support::{Rig, assert_recorded_shape, property, recorded, request};
 use crate::support::{message, metric};

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use remoting::protocol::message::RecordView;
-use remoting::protocol::request_code as code;
+use protocol::message::RecordView;
+use protocol::request_code as code;
 
 use super::support::{Rig, SetClock, property};
 use crate::support::until;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use broker::config::FlushDiskType;
-use remoting::protocol::body::ConsumeType;
-use remoting::protocol::message;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::body::ConsumeType;
+use protocol::message;
+use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;

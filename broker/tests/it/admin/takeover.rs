@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use remoting::protocol::json;
-use remoting::protocol::message::RecordView;
-use remoting::protocol::request_code as code;
+use protocol::json;
+use protocol::message::RecordView;
+use protocol::request_code as code;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -21,7 +21,7 @@ const BEYOND_THE_DELAY: Duration = Duration::from_secs(3 * 3600);
 
 /// Unpacks a store of a Java broker. Returns its folder, and the folder of the fixtures.
 pub(super) fn unpack(name: &str) -> (TempDir, PathBuf) {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../store/tests/fixtures");
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
     let folder = tempfile::tempdir().unwrap();
     let unpacked = Command::new("tar")
         .arg("-xJf")

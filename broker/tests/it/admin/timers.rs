@@ -5,8 +5,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{json, request_code as code};
+use protocol::message::RecordView;
+use protocol::{json, request_code as code};
 use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimers};
 use tempfile::TempDir;
 
@@ -28,7 +28,7 @@ async fn bodies(rig: &Rig, topic: &str, queue: i32) -> Vec<String> {
         if answer.code != 0 || answer.body.is_empty() {
             return bodies;
         }
-        for record in remoting::protocol::message::records(&answer.body) {
+        for record in protocol::message::records(&answer.body) {
             bodies.push(String::from_utf8(record.unwrap().body.to_vec()).unwrap());
         }
     }
@@ -309,7 +309,7 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
 /// A 5.3.3 broker delivered 5 messages and left 21, one of which is due so late that it lay in an earlier slot.
 #[tokio::test]
 async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../store/tests/fixtures");
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
     let folder = tempfile::tempdir().unwrap();
     let unpacked = Command::new("tar")
         .arg("-xJf")

@@ -1,4 +1,4 @@
-use remoting::protocol::{request_code as code, response_code};
+use protocol::{request_code as code, response_code};
 
 use super::support::{Rig, assert_recorded_shape, consumer, recorded, request, value};
 use crate::support::message;

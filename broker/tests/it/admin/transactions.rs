@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use broker::BrokerConfig;
 use broker::config::BrokerRole;
-use remoting::protocol::message::RecordView;
-use remoting::protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::message::RecordView;
+use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
 use super::support::{Client, Rig, SetClock, producer, property, request};

@@ -1,6 +1,6 @@
 //! What a broker still holds for consumers, as the operator asks before it removes a group.
 
-use remoting::protocol::{request_code as code, response_code};
+use protocol::{request_code as code, response_code};
 use serde_json::{Value, json};
 
 use super::support::{Client, Rig, consumer};

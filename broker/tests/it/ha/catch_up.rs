@@ -1,7 +1,7 @@
 //! A slave gets its master's whole log, wherever it begins.
 
 use broker::BrokerConfig;
-use remoting::protocol::response_code::SUCCESS;
+use protocol::response_code::SUCCESS;
 
 use super::support::*;
 use crate::support::*;

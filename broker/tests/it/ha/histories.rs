@@ -2,7 +2,7 @@
 
 use broker::BrokerConfig;
 use broker::config::BrokerRole;
-use remoting::protocol::response_code::SUCCESS;
+use protocol::response_code::SUCCESS;
 
 use super::support::*;
 use crate::support::*;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use broker::role::Role;
 use broker::{Broker, BrokerConfig};
 use namesrv::NameServer;
-use remoting::protocol::response_code::SUCCESS;
-use remoting::protocol::{RemotingCommand, request_code};
+use protocol::response_code::SUCCESS;
+use protocol::{RemotingCommand, request_code};
 
 use super::support::*;
 use crate::support::*;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use broker::config::BrokerRole;
 use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
-use remoting::protocol::RemotingCommand;
+use protocol::RemotingCommand;
 
 use crate::support::{Client, PATIENCE, message, small, until};
 
@@ -128,7 +128,7 @@ impl Client {
 
     /// The bodies in a queue of "T".
     pub(crate) async fn bodies(&self, queue: i32) -> Vec<String> {
-        let admin = remoting::admin::Admin::new(self.client.clone(), "");
+        let admin = admin::Admin::new(self.client.clone(), "");
         let (mut bodies, mut offset) = (Vec::new(), 0);
         let max = admin.max_offset(&self.address, "T", queue).await.unwrap();
         while offset < max {

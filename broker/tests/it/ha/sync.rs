@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::{Broker, BrokerConfig};
-use remoting::protocol::response_code::{FLUSH_SLAVE_TIMEOUT, SLAVE_NOT_AVAILABLE, SUCCESS};
+use protocol::response_code::{FLUSH_SLAVE_TIMEOUT, SLAVE_NOT_AVAILABLE, SUCCESS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -261,7 +261,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     })
     .await;
     Client::of(&master).sent("x", SUCCESS).await;
-    let admin = remoting::admin::Admin::new(remoting::RemotingClient::default(), "");
+    let admin = admin::Admin::new(remoting::RemotingClient::default(), "");
     let status = admin
         .ha_status(&master.state.node.listen_address().to_string())
         .await

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use broker::role::{Role, RoleNow};
 use broker::{Broker, BrokerConfig};
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::protocol::body::ClusterInfo;
-use remoting::protocol::{RemotingCommand, json, request_code, response_code};
+use protocol::body::ClusterInfo;
+use protocol::{RemotingCommand, json, request_code, response_code};
 
 use super::support::*;
 use crate::support::*;

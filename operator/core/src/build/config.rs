@@ -47,7 +47,7 @@ pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
 const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration";
 
 /// Keys below this line of a file can be changed in a running broker, so a change of them causes no restart. The same
-/// line is in `remoting::properties`.
+/// line is in `config::properties`.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 /// [`DYNAMIC_MARK`] as a line of its own. A value may end with the same text.
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
@@ -230,7 +230,7 @@ pub(crate) fn with_dynamic_part(old: &str, new: &str) -> String {
 }
 
 /// The 64-bit FNV-1a hash of the file up to the line [`DYNAMIC_MARK`], as 16 hexadecimal digits. Brokers and name
-/// servers report the same hash of the file with which they started (`remoting::properties`).
+/// servers report the same hash of the file with which they started (`config::properties`).
 pub fn config_hash(file: &[u8]) -> String {
     let mut counts = 0;
     for line in file.split_inclusive(|&byte| byte == b'\n') {

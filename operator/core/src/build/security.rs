@@ -92,7 +92,7 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
 
 /// The variables with users, and for the console also with the place of the certificates.
 pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> Vec<EnvVar> {
-    // The names follow from those of the keys, as in `remoting::properties::environment_name`.
+    // The names follow from those of the keys, as in `config::properties::environment_name`.
     let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
         (None, _) | (_, Component::NameServer) => &[],
         // People bring their own users.

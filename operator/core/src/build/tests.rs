@@ -479,7 +479,7 @@ fn what_is_written_to_a_property_file() {
 
 #[test]
 fn the_hash_is_the_servers_own() {
-    // `remoting::properties` has a test with the same two lines.
+    // `config::properties` has a test with the same two lines.
     assert_eq!(config_hash(b""), "cbf29ce484222325");
     assert_eq!(config_hash(b"foobar"), "85944171f73967e8");
     assert_eq!(

@@ -3,12 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
+use admin::{Admin, Error, TOPICS_OF_A_GROUP};
 use futures::future::BoxFuture;
 use operator_core::topics::{Change, Failure, Kind, Table};
-use remoting::admin::{Admin, Error, TOPICS_OF_A_GROUP};
+use protocol::body::DataVersion;
+use protocol::response_code;
 use remoting::client::{ClientConfig, RemotingClient};
-use remoting::protocol::body::DataVersion;
-use remoting::protocol::response_code;
 
 /// Requests to brokers and name servers; tests replace this trait. Errors are sentences.
 pub trait Brokers: Send + Sync + 'static {
@@ -81,11 +81,11 @@ impl Default for Wire {
     }
 }
 
-fn table_of(kind: Kind) -> remoting::admin::Table {
+fn table_of(kind: Kind) -> admin::Table {
     match kind {
-        Kind::Topic => remoting::admin::Table::Topics,
-        Kind::ConsumerGroup => remoting::admin::Table::ConsumerGroups,
-        Kind::User => remoting::admin::Table::Users,
+        Kind::Topic => admin::Table::Topics,
+        Kind::ConsumerGroup => admin::Table::ConsumerGroups,
+        Kind::User => admin::Table::Users,
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use remoting::protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
+use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
 use crate::config_file::{self, Saver};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use remoting::protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
+use protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
 use store::Clock;
 
 use crate::agreement::{Agreement, Changes, DeletedGroup, Group, Refusal};

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
-use remoting::protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
+use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
 use store::{Clock, ConsumeQueue, Store};
 
 pub use self::table::Table;

@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
 use foldhash::fast::RandomState;
-use remoting::protocol::body::{DataVersion, TopicConfig};
+use protocol::body::{DataVersion, TopicConfig};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use protocol::SerializeType;
+use protocol::command::ReplyKey;
 use remoting::Connection;
-use remoting::protocol::SerializeType;
-use remoting::protocol::command::ReplyKey;
 use smallvec::SmallVec;
 use store::{Arrival, ConsumeQueue, GetRequest, Store};
 use tokio::sync::Notify;

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use memchr::memmem::Finder;
-use remoting::protocol::message::PropertyFinder;
+use protocol::message::PropertyFinder;
 
 use self::like::Pattern;
 use self::number::Number;

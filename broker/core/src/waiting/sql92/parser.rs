@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use memchr::memmem::Finder;
-use remoting::protocol::message::PropertyFinder;
+use protocol::message::PropertyFinder;
 
 use super::like::{MAX_PATTERN, Pattern};
 use super::number::Number;

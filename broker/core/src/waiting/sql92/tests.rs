@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use remoting::protocol::message::push_property;
+use protocol::message::push_property;
 
 use super::*;
 

@@ -1,0 +1,78 @@
+//! Reads random bytes as requests. The fuzzer in `tests/fuzz/` calls this function without limit, the test below a limited
+//! number of times.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use hyper::header::{HeaderMap, HeaderValue};
+use prost::Message;
+
+use crate::message::*;
+use crate::service::Caller;
+
+/// The first byte selects the method. The rest is the message, and also the value of the headers.
+pub fn request(bytes: &[u8]) {
+    let Some((method, bytes)) = bytes.split_first() else {
+        return;
+    };
+    if let Ok(value) = HeaderValue::from_bytes(bytes) {
+        let mut headers = HeaderMap::new();
+        for name in ["x-mq-client-id", "authorization", "grpc-timeout"] {
+            headers.insert(name, value.clone());
+        }
+        let _ = Caller::new(&headers, SocketAddr::from((Ipv4Addr::LOCALHOST, 1)));
+    }
+    match method % 12 {
+        0 => message::<QueryRouteRequest>(bytes),
+        1 => message::<QueryAssignmentRequest>(bytes),
+        2 => message::<SendMessageRequest>(bytes),
+        3 => message::<ReceiveMessageRequest>(bytes),
+        4 => message::<AckMessageRequest>(bytes),
+        5 => message::<ForwardMessageToDeadLetterQueueRequest>(bytes),
+        6 => message::<HeartbeatRequest>(bytes),
+        7 => message::<EndTransactionRequest>(bytes),
+        8 => message::<TelemetryCommand>(bytes),
+        9 => message::<NotifyClientTerminationRequest>(bytes),
+        10 => message::<ChangeInvisibleDurationRequest>(bytes),
+        _ => message::<RecallMessageRequest>(bytes),
+    }
+}
+
+/// A message that was read is written in a form that gives the same message.
+fn message<M: Message + Default>(bytes: &[u8]) {
+    if let Ok(read) = M::decode(bytes) {
+        let written = read.encode_to_vec();
+        let again = M::decode(&written[..]).map(|message| message.encode_to_vec());
+        assert_eq!(again.ok(), Some(written));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    /// Fields as a client writes them: a number with its type, and a value that is short, or a message with such fields.
+    fn fields() -> impl Strategy<Value = Vec<u8>> {
+        let number = (1..16u8, 0..128u8).prop_map(|(field, value)| vec![field << 3, value]);
+        let text = (1..16u8, "[a-z0-9=/ ,]{0,12}");
+        let text = text.prop_map(|(field, text)| with_length(field, text.as_bytes()));
+        prop_oneof![number, text].prop_recursive(4, 40, 5, |inner| {
+            let several = prop::collection::vec(inner, 0..5);
+            (1..16u8, several).prop_map(|(field, parts)| with_length(field, &parts.concat()))
+        })
+    }
+
+    fn with_length(field: u8, value: &[u8]) -> Vec<u8> {
+        let mut bytes = vec![field << 3 | 2];
+        prost::encode_length_delimiter(value.len(), &mut bytes).unwrap();
+        bytes.extend_from_slice(value);
+        bytes
+    }
+
+    proptest! {
+        #[test]
+        fn any_request(method: u8, parts in prop::collection::vec(fields(), 0..5), any in prop::collection::vec(any::<u8>(), 0..100)) {
+            super::request(&[&[method], &parts.concat()[..]].concat());
+            super::request(&[&[method], &any[..]].concat());
+        }
+    }
+}

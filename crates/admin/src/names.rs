@@ -1,0 +1,159 @@
+//! What routes, permissions, versions and names of topics and groups mean. All tools show them in the same way.
+
+use std::collections::BTreeMap;
+
+use super::Message;
+use protocol::body::{
+    BrokerData, ConsumeStats, ConsumeType, ConsumerConnection, OffsetWrapper, PERM_READ,
+    PERM_WRITE, TopicRouteData,
+};
+
+/// The broker id of a master.
+pub const MASTER_ID: i64 = 0;
+
+/// The consumer group as which tools read messages.
+pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
+
+/// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach the brokers' own: the
+/// `host:port` inside → the one outside. The keys are the addresses that brokers register, and those of their gRPC ports.
+pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
+
+/// The addresses of the masters, by broker name. While a group has no master, another replica stands in: it answers questions,
+/// and refuses changes with a reason, so nobody takes them for done.
+pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
+    let addresses = brokers.iter();
+    addresses
+        .filter_map(|(name, data)| Some((name.clone(), address_of(data)?)))
+        .collect()
+}
+
+/// An address for a broker name of a route: the master's, or else that of any replica.
+pub fn reachable(route: &TopicRouteData, broker_name: &str) -> Option<String> {
+    let mut brokers = route.broker_datas.iter();
+    address_of(brokers.find(|data| data.broker_name == broker_name)?)
+}
+
+fn address_of(data: &BrokerData) -> Option<String> {
+    let master = data.broker_addrs.get(&MASTER_ID);
+    master
+        .or_else(|| data.broker_addrs.values().next())
+        .cloned()
+}
+
+/// Topics that brokers create for themselves at start.
+pub fn is_system_topic(topic: &str) -> bool {
+    const NAMES: [&str; 8] = [
+        "SELF_TEST_TOPIC",
+        "TBW102",
+        "BenchmarkTest",
+        "OFFSET_MOVED_EVENT",
+        "SCHEDULE_TOPIC_XXXX",
+        "RMQ_SYS_TRACE_TOPIC",
+        "RMQ_SYS_TRANS_HALF_TOPIC",
+        "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+    ];
+    NAMES.contains(&topic)
+        || topic == "TRANS_CHECK_MAX_TIME_TOPIC"
+        || topic.starts_with("rmq_sys_")
+        || topic.ends_with("_REPLY_TOPIC")
+}
+
+/// Groups that brokers and tools create for themselves.
+pub fn is_system_group(group: &str) -> bool {
+    const NAMES: [&str; 4] = [
+        TOOLS_GROUP,
+        "FILTERSRV_CONSUMER",
+        "SELF_TEST_C_GROUP",
+        "SELF_TEST_P_GROUP",
+    ];
+    NAMES.contains(&group) || group.starts_with("CID_ONS") || group.starts_with("CID_RMQ_SYS_")
+}
+
+/// The longest name of a topic or group that brokers accept.
+pub const MAX_NAME_LENGTH: usize = 127;
+
+/// Whether brokers accept this name of a topic or group (upstream: `TopicValidator`).
+pub fn is_valid_name(name: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "%|-_".contains(c);
+    !name.is_empty() && name.len() <= MAX_NAME_LENGTH && name.chars().all(allowed)
+}
+
+/// A permission as `rw`, `r-` or `-w`.
+pub fn perm_text(perm: i32) -> String {
+    let bit = |mask, letter| if perm & mask == 0 { '-' } else { letter };
+    [bit(PERM_READ, 'r'), bit(PERM_WRITE, 'w')].iter().collect()
+}
+
+/// The number of messages that a group has not consumed yet.
+pub fn behind(stats: &ConsumeStats) -> i64 {
+    stats.offset_table.values().map(OffsetWrapper::lag).sum()
+}
+
+/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`). `brokers`: the broker
+/// that has stored the message, with its group. `members` and `stats`: what brokers know of the group.
+pub fn track_type(
+    message: &Message,
+    brokers: &[&str],
+    members: &ConsumerConnection,
+    stats: &ConsumeStats,
+) -> &'static str {
+    if members.consume_type == ConsumeType::ConsumeActively {
+        return "PULL";
+    }
+    if stats.offset_table.is_empty() {
+        return "CONSUME_BROADCASTING";
+    }
+    let consumed = stats.offset_table.iter().any(|(queue, offsets)| {
+        queue.topic == message.topic
+            && queue.queue_id == message.queue_id
+            && brokers.contains(&queue.broker_name.as_str())
+            && offsets.consumer_offset > message.queue_offset
+    });
+    if !consumed {
+        return "NOT_CONSUME_YET";
+    }
+    let tag = message
+        .properties
+        .get("TAGS")
+        .map_or("null", String::as_str);
+    let wanted = members
+        .subscription_table
+        .get(&message.topic)
+        .is_none_or(|wanted| {
+            let tags = &wanted.tags_set;
+            tags.is_empty() || tags.contains("*") || tags.contains(tag)
+        });
+    if wanted {
+        "CONSUMED"
+    } else {
+        "CONSUMED_BUT_FILTERED"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_brokers_accept() {
+        assert!(is_valid_name("a-b_C%|9") && is_valid_name(&"x".repeat(127)));
+        assert!(!is_valid_name("") && !is_valid_name("a b") && !is_valid_name(&"x".repeat(128)));
+    }
+
+    #[test]
+    fn permissions_and_system_topics() {
+        assert_eq!(
+            (
+                perm_text(6).as_str(),
+                perm_text(4).as_str(),
+                perm_text(2).as_str()
+            ),
+            ("rw", "r-", "-w")
+        );
+        assert!(
+            is_system_topic("rmq_sys_wheel_timer")
+                && is_system_topic("demo_REPLY_TOPIC")
+                && !is_system_topic("orders")
+        );
+    }
+}

@@ -1,0 +1,124 @@
+//! Sends single messages, as a producer would.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::{Admin, Error, MASTER_ID, Result, header};
+use protocol::body::{MessageQueue, PERM_INHERIT, PERM_WRITE, TopicRouteData};
+use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
+use protocol::message::java_string_hash;
+use protocol::{RemotingCommand, request_code, response_code};
+
+/// Brokers create a topic like this one when its first message arrives.
+pub const TEMPLATE_TOPIC: &str = "TBW102";
+
+/// The number of queues that a producer asks for when its first send creates the topic.
+const DEFAULT_QUEUES: i32 = 4;
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn now_ms() -> i64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .ok()
+        .and_then(|d| i64::try_from(d.as_millis()).ok())
+        .unwrap_or(0)
+}
+
+/// A message that was stored, although a flush or a slave may have been late.
+pub struct Sent {
+    pub status: &'static str,
+    pub stored: SendMessageResponseHeader,
+}
+
+/// Sends one message to one queue. `properties` has the format of the protocol.
+pub async fn send_to(
+    admin: &Admin,
+    group: &str,
+    queue: &MessageQueue,
+    address: &str,
+    properties: &[u8],
+    body: &[u8],
+) -> Result<Sent> {
+    let request_header = SendMessageRequestHeader {
+        producer_group: group.to_owned(),
+        topic: queue.topic.clone(),
+        default_topic: TEMPLATE_TOPIC.to_owned(),
+        default_topic_queue_nums: DEFAULT_QUEUES,
+        queue_id: queue.queue_id,
+        born_timestamp: now_ms(),
+        properties: Some(String::from_utf8_lossy(properties).into_owned()),
+        ..SendMessageRequestHeader::default()
+    };
+    let request = RemotingCommand::request(request_code::SEND_MESSAGE)
+        .with_header(&request_header)
+        .with_body(body.to_vec());
+    let answer = admin
+        .client()
+        .invoke(address, request, SEND_TIMEOUT)
+        .await?;
+    let status = match answer.code {
+        response_code::SUCCESS => "SEND_OK",
+        response_code::FLUSH_DISK_TIMEOUT
+        | response_code::FLUSH_SLAVE_TIMEOUT
+        | response_code::SLAVE_NOT_AVAILABLE => response_code::name(answer.code),
+        code => {
+            return Err(Error::Refused {
+                address: address.to_owned(),
+                code,
+                remark: answer.remark.unwrap_or_default(),
+            });
+        }
+    };
+    Ok(Sent {
+        status,
+        stored: header(address, &answer)?,
+    })
+}
+
+/// 32 hexadecimal digits in the same format as other producers (address, process, class, time, counter). Only its
+/// uniqueness matters.
+pub fn unique_id(counter: u64) -> String {
+    let pid = std::process::id() & 0xffff;
+    format!(
+        "7F000001{pid:04X}{:08X}{:08X}{:04X}",
+        java_string_hash("rocketctl") as u32,
+        now_ms() as u32,
+        counter as u16
+    )
+}
+
+/// The writable queues of brokers with a master, as other clients compute them.
+pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
+    let mut queues = Vec::new();
+    for data in route
+        .queue_datas
+        .iter()
+        .filter(|q| q.perm & PERM_WRITE != 0)
+    {
+        let master = route
+            .broker_datas
+            .iter()
+            .find(|b| b.broker_name == data.broker_name)
+            .and_then(|b| b.broker_addrs.get(&MASTER_ID));
+        let Some(address) = master else { continue };
+        // The template topic has more queues than a topic created from it.
+        for id in 0..data.write_queue_nums.clamp(
+            0,
+            if topic_of(route) {
+                i32::MAX
+            } else {
+                DEFAULT_QUEUES
+            },
+        ) {
+            queues.push((
+                MessageQueue::new(topic, &data.broker_name, id),
+                address.clone(),
+            ));
+        }
+    }
+    queues
+}
+
+/// Whether this is the route of an existing topic. Only the template topic has the inherit bit in its permission.
+fn topic_of(route: &TopicRouteData) -> bool {
+    route.queue_datas.iter().all(|q| q.perm & PERM_INHERIT == 0)
+}

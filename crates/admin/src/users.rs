@@ -1,0 +1,152 @@
+//! Requests for the users of 5.3 and their permissions.
+
+use std::sync::Arc;
+
+use super::{Admin, Error, Result};
+use protocol::body::{AclInfo, HeartbeatData, UserInfo};
+use protocol::{RemotingCommand, request_code as code, response_code};
+use remoting::signature::Credentials;
+
+/// What a broker says about a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignIn {
+    /// Name and secret are right.
+    Known,
+    /// Name or secret is wrong, or the user is disabled.
+    Refused,
+    /// The broker serves everybody who comes from here, so its answer proves nothing.
+    Unchecked,
+}
+
+fn about(request: i32, user: &UserInfo) -> RemotingCommand {
+    RemotingCommand::request(request)
+        .with_ext("username", &user.username)
+        .json_body(user)
+}
+
+/// Adds a field if it has a value: Java's brokers read an empty one as a name.
+fn with(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
+    match value {
+        "" => request,
+        value => request.with_ext(name, value),
+    }
+}
+
+impl Admin {
+    /// Whether a broker knows this user.
+    pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<SignIn> {
+        let wrong = Credentials {
+            secret_key: format!("{}-", user.secret_key),
+            ..user.clone()
+        };
+        for (credentials, if_refused) in [(user, SignIn::Refused), (wrong, SignIn::Known)] {
+            // A heartbeat without groups needs a user, but no permission, and it changes nothing.
+            let request =
+                RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
+            let client = self.signed_as(Some(Arc::new(credentials)));
+            match client.call(broker, request).await {
+                Ok(_) => {}
+                // Apache's 4.9 has the second code for all that its access control refuses.
+                Err(Error::Refused {
+                    code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
+                    ..
+                }) => return Ok(if_refused),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(SignIn::Unchecked)
+    }
+
+    /// Creates a user.
+    pub async fn create_user(&self, broker: &str, user: &UserInfo) -> Result<()> {
+        self.done(broker, about(code::AUTH_CREATE_USER, user)).await
+    }
+
+    /// Changes the given fields of a user.
+    pub async fn update_user(&self, broker: &str, user: &UserInfo) -> Result<()> {
+        self.done(broker, about(code::AUTH_UPDATE_USER, user)).await
+    }
+
+    /// Deletes a user with all permissions.
+    pub async fn delete_user(&self, broker: &str, name: &str) -> Result<()> {
+        let request = RemotingCommand::request(code::AUTH_DELETE_USER).with_ext("username", name);
+        self.done(broker, request).await
+    }
+
+    /// The user with this name, if there is one.
+    pub async fn user(&self, broker: &str, name: &str) -> Result<Option<UserInfo>> {
+        let request = RemotingCommand::request(code::AUTH_GET_USER).with_ext("username", name);
+        self.json_if_any(broker, request).await
+    }
+
+    /// The users with this text in their names.
+    pub async fn users(&self, broker: &str, filter: &str) -> Result<Vec<UserInfo>> {
+        let request = RemotingCommand::request(code::AUTH_LIST_USER);
+        let found = self.json_if_any(broker, with(request, "filter", filter));
+        Ok(found.await?.unwrap_or_default())
+    }
+
+    /// Creates a user as on another broker, or changes it to be the same. Permissions are not copied.
+    pub async fn copy_user(&self, to: &str, user: &UserInfo) -> Result<()> {
+        if user.password.is_none() {
+            return Err(Error::HiddenPassword(user.username.clone()));
+        }
+        if self.user(to, &user.username).await?.is_none() {
+            self.create_user(to, user).await?;
+        }
+        // The original ignores the status of a new user.
+        self.update_user(to, user).await
+    }
+
+    /// Copies the users that a broker lacks from another one, with their permissions. Returns how many were copied, and how
+    /// many there are.
+    pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
+        let (users, acls) = (self.users(from, "").await?, self.acls(from, "", "").await?);
+        let there = self.users(to, "").await?;
+        let is_new = |name: &str| !there.iter().any(|user| user.username == name);
+        let mut copied = 0;
+        for user in users.iter().filter(|user| is_new(&user.username)) {
+            self.copy_user(to, user).await?;
+            let subject = format!("User:{}", user.username);
+            let own = |acl: &&AclInfo| acl.subject.as_ref() == Some(&subject);
+            for acl in acls.iter().filter(own) {
+                self.grant(to, acl).await?;
+            }
+            copied += 1;
+        }
+        Ok((copied, users.len()))
+    }
+
+    /// Gives a user permissions. One for the same resource is replaced.
+    pub async fn grant(&self, broker: &str, acl: &AclInfo) -> Result<()> {
+        let subject = acl.subject.clone().unwrap_or_default();
+        let request = RemotingCommand::request(code::AUTH_CREATE_ACL)
+            .with_ext("subject", subject)
+            .json_body(acl);
+        self.done(broker, request).await
+    }
+
+    /// Deletes the permission for a resource, or all of the subject.
+    pub async fn revoke(&self, broker: &str, subject: &str, resource: Option<&str>) -> Result<()> {
+        let request = RemotingCommand::request(code::AUTH_DELETE_ACL).with_ext("subject", subject);
+        self.done(
+            broker,
+            with(request, "resource", resource.unwrap_or_default()),
+        )
+        .await
+    }
+
+    /// The permissions of a subject such as `User:billing`, if there are any.
+    pub async fn acl(&self, broker: &str, subject: &str) -> Result<Option<AclInfo>> {
+        let request = RemotingCommand::request(code::AUTH_GET_ACL).with_ext("subject", subject);
+        self.json_if_any(broker, request).await
+    }
+
+    /// The permissions with these texts in subject and resource.
+    pub async fn acls(&self, broker: &str, subject: &str, resource: &str) -> Result<Vec<AclInfo>> {
+        let request = RemotingCommand::request(code::AUTH_LIST_ACL);
+        let request = with(request, "subjectFilter", subject);
+        let found = self.json_if_any(broker, with(request, "resourceFilter", resource));
+        Ok(found.await?.unwrap_or_default())
+    }
+}

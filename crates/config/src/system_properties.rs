@@ -1,0 +1,225 @@
+//! The system properties (`-Dname=value`) that upstream's JVM would have.
+//!
+//! A property that asks for protection, or names a directory or the name servers, takes effect or
+//! ends the start. All other JVM options are ignored with a warning.
+
+use std::collections::BTreeMap;
+
+/// Environment variables with JVM options; a later one wins. Upstream's start scripts pass on
+/// `JAVA_OPT` and `JAVA_OPT_EXT`, and the JVM reads the others itself.
+pub const VARIABLES: [&str; 5] = [
+    "JAVA_TOOL_OPTIONS",
+    "JDK_JAVA_OPTIONS",
+    "JAVA_OPT",
+    "JAVA_OPT_EXT",
+    "_JAVA_OPTIONS",
+];
+
+/// The file of upstream's proxy, like its option `-pc`.
+pub const PROXY_CONFIG: &str = "com.rocketmq.proxy.configPath";
+/// The host of an HTTP server that lists the name servers.
+pub const NAMESRV_DOMAIN: &str = "rocketmq.namesrv.domain";
+/// Paths of the files with accounts below `ROCKETMQ_HOME`, each with its default.
+pub const ACL_PATHS: [(&str, &str); 2] = [
+    ("rocketmq.acl.plain.file", "conf/plain_acl.yml"),
+    ("rocketmq.acl.dir", "conf/acl"),
+];
+/// Fractions of the disk, each with the key of `broker.conf` that it overrides.
+pub const DISK_RATIOS: [(&str, &str); 2] = [
+    (
+        "rocketmq.broker.diskSpaceWarningLevelRatio",
+        "diskSpaceWarningLevelRatio",
+    ),
+    (
+        "rocketmq.broker.diskSpaceCleanForciblyRatio",
+        "diskSpaceCleanForciblyRatio",
+    ),
+];
+/// Properties that override an environment variable.
+const OVERRIDES: [(&str, &str); 3] = [
+    ("user.home", "HOME"),
+    ("rocketmq.home.dir", "ROCKETMQ_HOME"),
+    ("rocketmq.namesrv.addr", "NAMESRV_ADDR"),
+];
+const TLS_PREFIX: &str = "tls.";
+
+/// JVM options that cannot be read, and so might hide a property that must take effect.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("{0} has a quote that is not closed")]
+    Quote(&'static str),
+    #[error(
+        "{0}: {1}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT"
+    )]
+    OptionsFile(&'static str, String),
+}
+
+/// The system properties that have a meaning here.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SystemProperties(BTreeMap<String, String>);
+
+impl SystemProperties {
+    /// Reads the [`VARIABLES`]. Also returns a warning for each one that has options without
+    /// effect.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub fn from_environment(
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<(Self, Vec<String>), Error> {
+        let mut properties = Self::default();
+        let mut warnings = Vec::new();
+        for name in VARIABLES {
+            let mut ignored = Vec::new();
+            for option in split(&variable(name).unwrap_or_default()).ok_or(Error::Quote(name))? {
+                if !properties.add(name, &option)? {
+                    // Without the value, which may be a password.
+                    ignored.extend(option.split('=').next().map(str::to_owned));
+                }
+            }
+            if !ignored.is_empty() {
+                warnings.push(format!(
+                    "{name}: these options are for a JVM and have no effect here: {}",
+                    ignored.join(" ")
+                ));
+            }
+        }
+        Ok((properties, warnings))
+    }
+
+    /// Takes one JVM option. Returns whether it has a meaning here.
+    pub(crate) fn add(&mut self, source: &'static str, option: &str) -> Result<bool, Error> {
+        if option.starts_with('@') || option.starts_with("-XX:VMOptionsFile=") {
+            return Err(Error::OptionsFile(source, option.to_owned()));
+        }
+        let Some(property) = option.strip_prefix("-D") else {
+            return Ok(false);
+        };
+        let (name, value) = property.split_once('=').unwrap_or((property, ""));
+        let name = match name {
+            "jdk.tls.server.protocols" => "tls.protocols",
+            "jdk.tls.server.cipherSuites" => "tls.ciphers",
+            other => other,
+        };
+        let is_known = name.starts_with(TLS_PREFIX)
+            || [PROXY_CONFIG, NAMESRV_DOMAIN].contains(&name)
+            || OVERRIDES
+                .iter()
+                .chain(&ACL_PATHS)
+                .chain(&DISK_RATIOS)
+                .any(|(known, _)| *known == name);
+        if is_known {
+            self.0.insert(name.to_owned(), value.to_owned());
+        }
+        Ok(is_known)
+    }
+
+    /// The value of a property, unless it is empty.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    /// An environment variable of this process, or the property that overrides it.
+    pub fn variable(&self, name: &str) -> Option<String> {
+        OVERRIDES
+            .iter()
+            .find(|(_, variable)| *variable == name)
+            .and_then(|(property, _)| self.get(property).map(str::to_owned))
+            .or_else(|| std::env::var(name).ok())
+    }
+
+    /// The options for the TLS settings.
+    pub fn tls(&self) -> Vec<(String, String)> {
+        self.0
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| name.starts_with(TLS_PREFIX))
+            .collect()
+    }
+}
+
+/// Splits like a shell, but without comments.
+fn split(text: &str) -> Option<Vec<String>> {
+    // No environment variable contains NUL.
+    let words = shlex::split(&text.replace('#', "\0"))?;
+    Some(
+        words
+            .iter()
+            .flat_map(|word| split_options(word))
+            .map(|option| option.replace('\0', "#"))
+            .collect(),
+    )
+}
+
+/// Splits a word that has several options, as upstream's scripts do. Lists in YAML and quotes that
+/// no shell has removed make such words.
+pub(crate) fn split_options(word: &str) -> Vec<&str> {
+    let mut options = Vec::new();
+    let mut rest = word.trim();
+    while let Some((at, _)) = rest
+        .match_indices('-')
+        .find(|(at, _)| rest[..*at].ends_with(char::is_whitespace))
+    {
+        options.push(rest[..at].trim_end());
+        rest = &rest[at..];
+    }
+    options.push(rest);
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(variables: &[(&str, &str)]) -> Result<(SystemProperties, Vec<String>), Error> {
+        let variables = BTreeMap::from_iter(variables.iter().copied());
+        SystemProperties::from_environment(|name| {
+            variables.get(name).map(|text| (*text).to_owned())
+        })
+    }
+
+    #[test]
+    fn a_property_is_found_in_every_variable_however_it_is_quoted() {
+        for name in VARIABLES {
+            for text in [
+                "-Xmx1g\n  -Dtls.server.mode=enforcing ",
+                "-Dtls.server.mode='enforcing'",
+                "-Xmx1g # folded -Dtls.server.mode=enforcing",
+                r#""-Xmx1g" "-Dtls.server.mode=enforcing""#,
+                r#"" -Xmx1g -Dtls.server.mode=enforcing -server""#,
+            ] {
+                let (properties, _) = read(&[(name, text)]).unwrap();
+                assert_eq!(
+                    properties.get("tls.server.mode"),
+                    Some("enforcing"),
+                    "{name}={text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_later_variable_wins_and_other_options_are_named_without_values() {
+        let (properties, warnings) = read(&[
+            ("JAVA_OPT_EXT", "-Duser.home='/my data'"),
+            ("JAVA_OPT", "-Duser.home=/other -Xmx1g -Dpassword=secret"),
+        ])
+        .unwrap();
+        assert_eq!(properties.variable("HOME").as_deref(), Some("/my data"));
+        assert_eq!(
+            warnings,
+            ["JAVA_OPT: these options are for a JVM and have no effect here: -Xmx1g -Dpassword"]
+        );
+    }
+
+    #[test]
+    fn options_that_cannot_be_read_are_an_error() {
+        for text in ["-Da='b", "@jvm.options", "-XX:VMOptionsFile=jvm.options"] {
+            assert!(read(&[("JAVA_OPT", text)]).is_err(), "{text}");
+        }
+    }
+}

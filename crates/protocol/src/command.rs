@@ -1,0 +1,302 @@
+//! A frame with header and body, in both header formats.
+
+use std::sync::atomic::{AtomicI32, Ordering};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::ext::{ExtFields, HeaderError, from_fields, parse_bool, to_fields};
+use super::frame::{
+    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, Fixed, FrameWriter, MAX_BODY, SerializeType,
+    split_frame,
+};
+use super::{HeaderView, LanguageCode, VERSION, response_code};
+
+/// The parts of a request that its answer must repeat.
+pub trait ReplyTarget {
+    fn opaque(&self) -> i32;
+    fn serialize_type(&self) -> SerializeType;
+    fn is_oneway(&self) -> bool;
+}
+
+impl ReplyTarget for RemotingCommand {
+    fn opaque(&self) -> i32 {
+        self.opaque
+    }
+
+    fn serialize_type(&self) -> SerializeType {
+        self.serialize_type
+    }
+
+    fn is_oneway(&self) -> bool {
+        self.flag & FLAG_ONEWAY != 0
+    }
+}
+
+/// These parts alone, for answers that are sent later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplyKey {
+    pub opaque: i32,
+    pub serialize_type: SerializeType,
+    pub oneway: bool,
+}
+
+impl ReplyTarget for ReplyKey {
+    fn opaque(&self) -> i32 {
+        self.opaque
+    }
+
+    fn serialize_type(&self) -> SerializeType {
+        self.serialize_type
+    }
+
+    fn is_oneway(&self) -> bool {
+        self.oneway
+    }
+}
+
+/// A frame in owned form.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RemotingCommand {
+    pub code: i32,
+    pub language: LanguageCode,
+    pub version: i32,
+    pub opaque: i32,
+    pub flag: i32,
+    pub remark: Option<String>,
+    pub ext_fields: ExtFields,
+    pub body: Bytes,
+    pub serialize_type: SerializeType,
+}
+
+impl Default for RemotingCommand {
+    fn default() -> Self {
+        Self {
+            code: 0,
+            language: LanguageCode::Java,
+            version: VERSION,
+            opaque: 0,
+            flag: 0,
+            remark: None,
+            ext_fields: ExtFields::new(),
+            body: Bytes::new(),
+            serialize_type: SerializeType::Json,
+        }
+    }
+}
+
+impl RemotingCommand {
+    /// A request with a new opaque, which is unique in this process until the counter wraps.
+    pub fn request(code: i32) -> Self {
+        static NEXT: AtomicI32 = AtomicI32::new(0);
+        Self {
+            code,
+            opaque: NEXT.fetch_add(1, Ordering::Relaxed),
+            ..Self::default()
+        }
+    }
+
+    pub fn response(code: i32) -> Self {
+        Self {
+            code,
+            flag: FLAG_RESPONSE,
+            ..Self::default()
+        }
+    }
+
+    pub fn error(code: i32, remark: impl Into<String>) -> Self {
+        Self {
+            remark: Some(remark.into()),
+            ..Self::response(code)
+        }
+    }
+
+    /// Upstream's answer to an unknown request code. The space at the beginning is upstream's, too.
+    pub fn not_supported(code: i32) -> Self {
+        Self::error(
+            response_code::REQUEST_CODE_NOT_SUPPORTED,
+            format!(" request type {code} not supported"),
+        )
+    }
+
+    /// Adds the fields of a header struct; fields with `None` are left out.
+    #[must_use]
+    pub fn with_header<H: Serialize>(mut self, header: &H) -> Self {
+        self.ext_fields.append(&mut to_fields(header));
+        self
+    }
+
+    #[must_use]
+    pub fn with_body(mut self, body: impl Into<Bytes>) -> Self {
+        self.body = body.into();
+        self
+    }
+
+    #[must_use]
+    pub fn with_ext(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.ext_fields.insert(key.into(), value.into());
+        self
+    }
+
+    #[must_use]
+    pub fn with_remark(mut self, remark: impl Into<String>) -> Self {
+        self.remark = Some(remark.into());
+        self
+    }
+
+    /// Sets a compact JSON body. Message queues as keys are written as strings; for the other form see
+    /// [`super::json::to_vec`].
+    #[must_use]
+    pub fn json_body<T: Serialize>(self, body: &T) -> Self {
+        let text = super::json::to_vec(body, super::json::KeyStyle::Escaped);
+        self.with_body(text)
+    }
+
+    /// Makes this the answer to `request`, with its opaque and header format. The answer to a oneway request keeps the
+    /// oneway bit, so that `Connection::send` drops it, whatever a handler returns.
+    #[must_use]
+    pub fn reply_to(mut self, request: &impl ReplyTarget) -> Self {
+        self.opaque = request.opaque();
+        self.serialize_type = request.serialize_type();
+        self.flag = FLAG_RESPONSE | if request.is_oneway() { FLAG_ONEWAY } else { 0 };
+        self
+    }
+
+    #[must_use]
+    pub fn oneway(mut self) -> Self {
+        self.flag |= FLAG_ONEWAY;
+        self
+    }
+
+    pub fn is_response(&self) -> bool {
+        self.flag & FLAG_RESPONSE != 0
+    }
+
+    pub fn is_oneway(&self) -> bool {
+        self.flag & FLAG_ONEWAY != 0
+    }
+
+    pub fn is_success(&self) -> bool {
+        self.code == response_code::SUCCESS
+    }
+
+    /// Whether this answers a oneway request and must not be sent.
+    pub fn is_unwanted(&self) -> bool {
+        self.flag & (FLAG_RESPONSE | FLAG_ONEWAY) == FLAG_RESPONSE | FLAG_ONEWAY
+    }
+
+    pub fn ext(&self, key: &str) -> Option<&str> {
+        self.ext_fields.get(key).map(String::as_str)
+    }
+
+    /// An ext field as a boolean.
+    pub fn ext_bool(&self, key: &str) -> Option<bool> {
+        let text = self.ext(key)?;
+        Some(parse_bool(text.trim().as_bytes()))
+    }
+
+    /// The ext fields as a header struct. Unknown fields are ignored.
+    pub fn header<H: DeserializeOwned>(&self) -> Result<H, HeaderError> {
+        from_fields(
+            self.ext_fields
+                .iter()
+                .map(|(key, value)| (key.into(), value.into())),
+        )
+    }
+
+    /// The body as JSON, also in fastjson's dialect.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, super::json::Error> {
+        super::json::from_slice(&self.body)
+    }
+
+    /// Decodes a frame without its length field. Copies header and body.
+    pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
+        let (serialize_type, header, body) = split_frame(frame)?;
+        let mut strict = Vec::new();
+        let view = HeaderView::parse_dialect(serialize_type, header, &mut strict)?;
+        Ok(Self::from_view(
+            &view,
+            serialize_type,
+            Bytes::copy_from_slice(body),
+        ))
+    }
+
+    pub fn from_view(view: &HeaderView<'_>, serialize_type: SerializeType, body: Bytes) -> Self {
+        Self {
+            code: view.code,
+            language: view.language,
+            version: view.version,
+            opaque: view.opaque,
+            flag: view.flag,
+            remark: view.remark().map(std::borrow::Cow::into_owned),
+            ext_fields: view
+                .ext()
+                .map(|(key, value)| (key.to_cow().into_owned(), value.to_cow().into_owned()))
+                .collect(),
+            body,
+            serialize_type,
+        }
+    }
+
+    /// The header format in which this frame is written. The binary header has 16 bits for the code and for lengths of
+    /// keys. If the values do not fit, JSON is used, which every receiver understands.
+    fn written_as(&self) -> SerializeType {
+        let fits = i16::try_from(self.code).is_ok()
+            && self
+                .ext_fields
+                .keys()
+                .all(|key| i16::try_from(key.len()).is_ok());
+        if fits {
+            self.serialize_type
+        } else {
+            SerializeType::Json
+        }
+    }
+
+    /// Whether the body is too long for a frame. The receiver would close the connection without an error message.
+    pub fn is_too_long(&self) -> bool {
+        self.body.len() > MAX_BODY
+    }
+
+    /// Appends the frame with its length field. If an answer is too long for a frame, an error that says so is written
+    /// instead.
+    pub fn encode(&self, out: &mut BytesMut) {
+        if self.is_response() && self.is_too_long() {
+            let remark = format!(
+                "the answer has {} bytes, but a frame can have only {MAX_BODY}: ask for a part of it",
+                self.body.len()
+            );
+            let error = Self::error(response_code::SYSTEM_ERROR, remark);
+            return error.reply_to(self).encode(out);
+        }
+        self.encode_head(out);
+        out.put_slice(&self.body);
+    }
+
+    /// Appends the frame without its body, but with the length fields of the whole.
+    pub fn encode_head(&self, out: &mut BytesMut) {
+        let mut frame = FrameWriter::begin(
+            out,
+            self.written_as(),
+            &Fixed {
+                code: self.code,
+                language: self.language,
+                version: self.version,
+                opaque: self.opaque,
+                flag: self.flag,
+                remark: self.remark.as_deref(),
+            },
+        );
+        for (key, value) in &self.ext_fields {
+            frame.text(key, value);
+        }
+        frame.end(self.body.len());
+    }
+
+    pub fn to_frame(&self) -> BytesMut {
+        let mut out = BytesMut::with_capacity(256 + self.body.len());
+        self.encode(&mut out);
+        out
+    }
+}

@@ -1,0 +1,533 @@
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+use crate::body::*;
+
+#[test]
+fn integer_and_object_keys_are_read() {
+    let route: TopicRouteData = from_slice(br#"{"brokerDatas":[{"brokerAddrs":{0:"a:1",1:"b:2"},"brokerName":"b","cluster":"c"}],"orderTopicConf":null}"#).unwrap();
+    assert_eq!(route.broker_datas[0].broker_addrs[&1], "b:2");
+    assert_eq!(route.order_topic_conf, None);
+
+    let raw = br#"{"offsetTable":{{"brokerName":"b","queueId":1,"topic":"T"}:5,{"topic":"T","queueId":0,"brokerName":"b"}:-1}}"#;
+    let body: ResetOffsetBody = from_slice(raw).unwrap();
+    assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 1)], 5);
+    assert_eq!(body.offset_table[&MessageQueue::new("T", "b", 0)], -1);
+
+    let escaped = to_vec(&body, KeyStyle::Escaped);
+    assert_eq!(from_slice::<ResetOffsetBody>(&escaped).unwrap(), body);
+    assert!(serde_json::from_slice::<Value>(&escaped).is_ok());
+    let raw = to_vec(&body, KeyStyle::Raw);
+    assert_eq!(
+        String::from_utf8(raw).unwrap(),
+        r#"{"offsetTable":{{"brokerName":"b","queueId":0,"topic":"T"}:-1,{"brokerName":"b","queueId":1,"topic":"T"}:5}}"#
+    );
+}
+
+#[test]
+fn integer_keys_are_written_quoted_and_compact() {
+    let data = BrokerData {
+        broker_addrs: BTreeMap::from([(0, "a:1".to_owned())]),
+        broker_name: "b".to_owned(),
+        cluster: "c".to_owned(),
+        ..BrokerData::default()
+    };
+    for style in [KeyStyle::Raw, KeyStyle::Escaped] {
+        let text = String::from_utf8(to_vec(&data, style)).unwrap();
+        assert!(text.contains(r#""brokerAddrs":{"0":"a:1"}"#), "{text}");
+        assert!(!text.contains(' '), "{text}");
+    }
+}
+
+#[test]
+fn the_style_follows_the_language() {
+    assert_eq!(KeyStyle::for_language(LanguageCode::Java), KeyStyle::Raw);
+    assert_eq!(KeyStyle::for_language(LanguageCode::Go), KeyStyle::Raw);
+    assert_eq!(KeyStyle::for_language(LanguageCode::Cpp), KeyStyle::Escaped);
+}
+
+#[test]
+fn references_are_resolved() {
+    let value =
+        parse(br#"{"a":[{"x":1}],"b":{"$ref":"$.a[0]"},"c":{"$ref":"$.nowhere"}}"#).unwrap();
+    assert_eq!(value["b"], serde_json::json!({"x": 1}));
+    assert_eq!(value["c"], serde_json::json!({"$ref": "$.nowhere"}));
+}
+
+#[test]
+fn references_do_not_multiply_a_document() {
+    let mut text = format!("{{\"a\":\"{}\"", "x".repeat(1 << 20));
+    for index in 0..200 {
+        text += &format!(",\"k{index}\":{{\"$ref\":\"$.a\"}}");
+    }
+    text.push('}');
+    let size = parse(text.as_bytes()).unwrap().to_string().len();
+    assert!(size < 20 << 20, "{size}");
+}
+
+#[test]
+fn nulls_unknown_fields_and_unknown_names_are_tolerated() {
+    let heartbeat: HeartbeatData = from_slice(
+        br#"{"clientID":"c","consumerDataSet":[{"consumeType":"CONSUME_SIDEWAYS","groupName":"g","messageModel":null,"subscriptionDataSet":[{"topic":"T","subString":"*","tagsSet":null,"surprise":{"a":[1]}}]}],"producerDataSet":null}"#,
+    )
+    .unwrap();
+    let consumer = &heartbeat.consumer_data_set[0];
+    assert_eq!(consumer.consume_type, ConsumeType::Unknown);
+    assert_eq!(consumer.message_model, MessageModel::Clustering);
+    assert_eq!(consumer.subscription_data_set[0].topic, "T");
+}
+
+#[test]
+fn depth_is_bounded() {
+    let deep = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
+    assert!(parse(deep(60).as_bytes()).is_ok());
+    assert!(parse(deep(100_000).as_bytes()).is_err());
+    assert!(parse(br#"{{{"a":1}:2}:3}"#).is_err());
+    assert!(parse(br#"{{"a":1}:{{"a":2}:3}}"#).is_ok());
+    let keys = "{".repeat(100_000);
+    assert!(parse(keys.as_bytes()).is_err());
+}
+
+#[test]
+fn malformed_text_is_an_error() {
+    for text in [
+        "",
+        "{",
+        "{\"a\"}",
+        "{\"a\":}",
+        "{\"a\":1",
+        "[1 2]",
+        "{\"a\":1 \"b\":2}",
+        "{\"a\":1 /* never closed",
+        "/",
+        "{:1}",
+        "tru",
+        "{\"a\":1}}",
+        "'a",
+        "--1",
+    ] {
+        assert!(parse(text.as_bytes()).is_err(), "{text}");
+    }
+}
+
+/// Parses `text` and writes the result as plain JSON.
+fn told<T: DeserializeOwned + Serialize>(text: &str) -> Result<Value, String> {
+    let body: T = from_slice(text.as_bytes()).map_err(|error| error.to_string())?;
+    Ok(serde_json::to_value(body).unwrap())
+}
+
+/// Checks the result of parsing. `wanted` has the members that differ from an empty body.
+#[track_caller]
+fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
+    let mut whole = told::<T>("{}").unwrap();
+    for (name, value) in wanted.as_object().unwrap() {
+        whole[name] = value.clone();
+    }
+    assert_eq!(told::<T>(text).as_ref(), Ok(&whole), "{text}");
+}
+
+// Expected values are those of fastjson 1.2.69 and 1.2.83 with the classes of 4.9.7 and 5.3.3. Comments mark texts that
+// fastjson refuses and we accept.
+
+#[test]
+fn enums_are_read_by_name_and_by_ordinal() {
+    for (text, wanted) in [
+        (
+            r#"{"consumeType":0,"messageModel":0,"consumeFromWhere":0}"#,
+            [
+                "CONSUME_ACTIVELY",
+                "BROADCASTING",
+                "CONSUME_FROM_LAST_OFFSET",
+            ],
+        ),
+        (
+            r#"{"consumeType":1,"messageModel":1,"consumeFromWhere":4}"#,
+            [
+                "CONSUME_PASSIVELY",
+                "CLUSTERING",
+                "CONSUME_FROM_FIRST_OFFSET",
+            ],
+        ),
+        (
+            r#"{"consumeType":2,"messageModel":"Broadcasting","consumeFromWhere":5}"#,
+            ["CONSUME_POP", "BROADCASTING", "CONSUME_FROM_TIMESTAMP"],
+        ),
+        (
+            r#"{"consumeType":"consume_actively","messageModel":"","consumeFromWhere":null}"#,
+            ["CONSUME_ACTIVELY", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET"],
+        ),
+        // fastjson refuses these, or reads null.
+        (
+            r#"{"consumeType":"2","messageModel":9,"consumeFromWhere":"SOMEWHERE"}"#,
+            ["CONSUME_POP", "UNKNOWN", "UNKNOWN"],
+        ),
+    ] {
+        let [kind, model, from] = wanted;
+        reads::<ConsumerData>(
+            text,
+            json!({"consumeType": kind, "messageModel": model, "consumeFromWhere": from}),
+        );
+    }
+    reads::<TopicConfig>(
+        r#"{"topicFilterType":1}"#,
+        json!({"topicFilterType": "MULTI_TAG"}),
+    );
+    reads::<Connection>(r#"{"language":1}"#, json!({"language": "CPP"}));
+    reads::<Connection>(r#"{"language":"cpp"}"#, json!({"language": "CPP"}));
+}
+
+#[test]
+fn numbers_are_read_from_text_and_booleans() {
+    for (text, wanted) in [
+        (r#""1797537553252""#, 1_797_537_553_252_i64),
+        (r#""-17""#, -17),
+        (r#""+17""#, 17),
+        ("+17", 17),
+        ("17L", 17),
+        ("17.9", 17),
+        ("1.7E3", 1700),
+        (r#""1,797""#, 1797),
+        (r#""17.0""#, 17),
+        (r#"" 17 ""#, 17),
+        ("true", 1),
+        ("false", 0),
+        (r#""""#, 0),
+        (r#""null""#, 0),
+        ("undefined", 0),
+        ("NaN", 0),
+    ] {
+        reads::<SubscriptionData>(
+            &format!(r#"{{"subVersion":{text}}}"#),
+            json!({"subVersion": wanted}),
+        );
+    }
+    reads::<ConsumeStatus>(
+        r#"{"pullRT":"1.5","pullTPS":2,"consumeRT":""}"#,
+        json!({"pullRT": 1.5, "pullTPS": 2.0}),
+    );
+    for text in [r#""abc""#, r#""0x11""#, "{}", "[17]", "1e300"] {
+        assert!(
+            told::<SubscriptionData>(&format!(r#"{{"subVersion":{text}}}"#)).is_err(),
+            "{text}"
+        );
+    }
+    assert!(told::<TopicConfig>(r#"{"perm":4294967297}"#).is_err());
+}
+
+#[test]
+fn booleans_are_read_from_text_and_numbers() {
+    for yes in [
+        "true",
+        "1",
+        "1.0",
+        r#""true""#,
+        r#""TRUE""#,
+        r#""1""#,
+        r#""Y""#,
+        r#""t""#,
+    ] {
+        reads::<TopicConfig>(&format!(r#"{{"order":{yes}}}"#), json!({"order": true}));
+    }
+    for no in [
+        "false",
+        "0",
+        "2",
+        r#""False""#,
+        r#""0""#,
+        r#""N""#,
+        r#""f""#,
+    ] {
+        reads::<SubscriptionGroupConfig>(
+            &format!(r#"{{"consumeEnable":{no}}}"#),
+            json!({"consumeEnable": false}),
+        );
+    }
+    assert!(told::<TopicConfig>(r#"{"order":"perhaps"}"#).is_err());
+}
+
+#[test]
+fn text_is_read_from_anything() {
+    for (text, wanted) in [
+        ("5", "5"),
+        ("true", "true"),
+        (r#"{"b":1,"a":[2]}"#, r#"{"a":[2],"b":1}"#),
+        (r#"'it"s'"#, "it\"s"),
+        (r#""null""#, "null"),
+        (r#""\0\1\v""#, "\0\u{1}\u{b}"),
+    ] {
+        reads::<ConsumerData>(
+            &format!(r#"{{"groupName":{text}}}"#),
+            json!({"groupName": wanted}),
+        );
+    }
+    reads::<TopicConfig>(
+        r#"{"attributes":{"a":1,"b":true,"c":null,"d":{"x":1}}}"#,
+        json!({"attributes": {"a": "1", "b": "true", "d": r#"{"x":1}"#}}),
+    );
+}
+
+#[test]
+fn a_value_that_is_missing_leaves_the_default() {
+    for text in ["null", r#""""#, r#""null""#, "undefined"] {
+        reads::<TopicConfig>(
+            &format!(r#"{{"perm":{text},"readQueueNums":{text},"topicFilterType":{text}}}"#),
+            json!({}),
+        );
+        reads::<SubscriptionGroupConfig>(&format!(r#"{{"consumeEnable":{text}}}"#), json!({}));
+        reads::<TopicRouteData>(&format!(r#"{{"brokerDatas":{text}}}"#), json!({}));
+        reads::<ConsumerOffsetSerializeWrapper>(&format!(r#"{{"dataVersion":{text}}}"#), json!({}));
+    }
+    reads::<ConsumerOffsetSerializeWrapper>(r#"{"dataVersion":[]}"#, json!({}));
+}
+
+#[test]
+fn a_document_without_a_value_is_an_error() {
+    for text in [r#""""#, "null", "[]", "5", "[{}]"] {
+        assert!(told::<TopicConfigSerializeWrapper>(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn lists_are_read_from_single_values_and_without_nulls() {
+    let queue = json!({"brokerName": "b", "queueId": 1, "topic": "T"});
+    reads::<LockBatchRequestBody>(
+        r#"{"mqSet":{"brokerName":"b","queueId":"1","topic":"T"}}"#,
+        json!({"mqSet": [queue]}),
+    );
+    // The Go client sends the hashes of tags as text.
+    reads::<SubscriptionData>(
+        r#"{"codeSet":["2112",-7,null]}"#,
+        json!({"codeSet": [-7, 2112]}),
+    );
+    reads::<SubscriptionData>(
+        r#"{"tagsSet":[1,true,null,"b"]}"#,
+        json!({"tagsSet": ["1", "b", "true"]}),
+    );
+    // fastjson refuses this.
+    reads::<SubscriptionData>(
+        r#"{"tagsSet":"a","codeSet":7}"#,
+        json!({"tagsSet": ["a"], "codeSet": [7]}),
+    );
+}
+
+/// The C++ client writes objects as keys over several lines.
+#[test]
+fn the_running_info_of_a_cpp_consumer_is_read() {
+    let text = br#"{"mqTable":{{
+   "brokerName" : "b",
+   "queueId" : 0,
+   "topic" : "T"
+}:{
+   "cachedMsgCount" : 0,
+   "cachedMsgMaxOffset" : "1",
+   "commitOffset" : "2",
+   "droped" : false
+}
+,{
+   "brokerName" : "b",
+   "queueId" : 1,
+   "topic" : "T"
+}:{
+   "commitOffset" : "3"
+}
+},"jstack":"","properties":{"PROP_THREADPOOL_CORE_SIZE":"2"},"subscriptionSet":[{"subString":"*","subVersion":"1797560940910","topic":"T"}]}
+"#;
+    let info: ConsumerRunningInfo = from_slice(text).unwrap();
+    let offsets: Vec<_> = info
+        .mq_table
+        .iter()
+        .map(|(queue, state)| (queue.queue_id, state.commit_offset))
+        .collect();
+    assert_eq!(offsets, [(0, 2), (1, 3)]);
+    assert_eq!(info.subscription_set[0].sub_version, 1_797_560_940_910);
+}
+
+#[test]
+fn names_of_fields_are_matched_as_fastjson_matches_them() {
+    for name in [
+        "groupName",
+        "GROUPNAME",
+        "group_name",
+        "group-name",
+        "Group_Name",
+    ] {
+        reads::<ConsumerData>(
+            &format!(r#"{{"{name}":"g","other":1}}"#),
+            json!({"groupName": "g"}),
+        );
+    }
+    reads::<ConsumerData>(r#"{"isUnitMode":true}"#, json!({"unitMode": true}));
+    reads::<HeartbeatData>(
+        r#"{"clientId":"similar","clientID":"exact","CLIENTID":"similar"}"#,
+        json!({"clientID": "exact"}),
+    );
+}
+
+#[test]
+fn surplus_commas_comments_and_other_quotes_are_skipped() {
+    for text in [
+        r#"{"topic":"T","tagsSet":["a","b",],}"#,
+        r#"{,"topic":"T",,"tagsSet":[,"a",,"b"]}"#,
+        r#"/* a */ {"topic":/**/"T", // b
+            "tagsSet":["a",/* ] */"b"]} // c"#,
+        r#"{'topic':'T',tagsSet:["a",'b']}"#,
+        "\u{feff}{\"topic\":\"T\",\"tagsSet\":[\"a\",\"b\"]}",
+    ] {
+        reads::<SubscriptionData>(text, json!({"topic": "T", "tagsSet": ["a", "b"]}));
+    }
+}
+
+#[test]
+fn an_error_names_the_field_and_its_value() {
+    let error = told::<HeartbeatData>(
+        r#"{"consumerDataSet":[{"subscriptionDataSet":[{"subVersion":"soon"}]}]}"#,
+    );
+    assert_eq!(
+        error.unwrap_err(),
+        r#"unexpected JSON: consumerDataSet: subscriptionDataSet: subVersion: "soon" is not a whole number"#
+    );
+    let error = told::<BrokerData>(r#"{"brokerAddrs":{"x":"a"}}"#).unwrap_err();
+    assert_eq!(
+        error,
+        r#"unexpected JSON: brokerAddrs: the key "x" is not a whole number"#
+    );
+}
+
+/// An object with a random selection of these members.
+fn object(members: Vec<(&'static str, BoxedStrategy<Value>)>) -> BoxedStrategy<Value> {
+    members
+        .into_iter()
+        .map(|(name, value)| {
+            proptest::option::of(value.prop_map(move |value| (name.to_owned(), value)))
+        })
+        .collect::<Vec<_>>()
+        .prop_map(|members| Value::Object(members.into_iter().flatten().collect()))
+        .boxed()
+}
+
+fn list(item: BoxedStrategy<Value>) -> BoxedStrategy<Value> {
+    proptest::collection::vec(item, 0..3)
+        .prop_map(Value::from)
+        .boxed()
+}
+
+fn texts() -> BoxedStrategy<Value> {
+    prop_oneof![
+        any::<String>(),
+        Just("null".to_owned()),
+        Just(String::new())
+    ]
+    .prop_map(Value::from)
+    .boxed()
+}
+
+fn any_heartbeat() -> BoxedStrategy<Value> {
+    let flag = || any::<bool>().prop_map(Value::from).boxed();
+    let subscription = object(vec![
+        ("topic", texts()),
+        ("subString", texts()),
+        ("subVersion", any::<i64>().prop_map(Value::from).boxed()),
+        ("codeSet", list(any::<i32>().prop_map(Value::from).boxed())),
+        ("tagsSet", list(texts())),
+        ("classFilterMode", flag()),
+    ]);
+    let consumer = object(vec![
+        ("groupName", texts()),
+        (
+            "consumeType",
+            prop_oneof![Just("CONSUME_ACTIVELY"), Just("CONSUME_POP"), Just("?")]
+                .prop_map(Value::from)
+                .boxed(),
+        ),
+        ("messageModel", Just(Value::from("BROADCASTING")).boxed()),
+        ("unitMode", flag()),
+        ("subscriptionDataSet", list(subscription)),
+    ]);
+    object(vec![
+        ("clientID", texts()),
+        (
+            "heartbeatFingerprint",
+            any::<i32>().prop_map(Value::from).boxed(),
+        ),
+        ("consumerDataSet", list(consumer)),
+        (
+            "producerDataSet",
+            list(object(vec![("groupName", texts())])),
+        ),
+        ("surprise", any_json().boxed()),
+    ])
+}
+
+fn any_json() -> impl Strategy<Value = Value> {
+    let leaf = prop_oneof![
+        any::<bool>().prop_map(Value::from),
+        any::<i64>().prop_map(Value::from),
+        (-1e15..1e15f64).prop_map(Value::from),
+        any::<String>().prop_map(Value::from),
+    ];
+    leaf.prop_recursive(4, 64, 8, |inner| {
+        prop_oneof![
+            proptest::collection::vec(inner.clone(), 0..8).prop_map(Value::from),
+            proptest::collection::hash_map("[a-z{\"\\\\ ]{0,8}", inner, 0..8)
+                .prop_map(|members| Value::Object(members.into_iter().collect())),
+        ]
+    })
+}
+
+proptest! {
+    #[test]
+    fn strict_json_is_read_as_it_is(value in any_json(), pretty in any::<bool>()) {
+        let text = if pretty { serde_json::to_vec_pretty(&value) } else { serde_json::to_vec(&value) }.unwrap();
+        prop_assert_eq!(parse(&text).unwrap(), value);
+    }
+
+    #[test]
+    fn what_a_strict_reader_takes_is_taken_the_same(heartbeat in any_heartbeat(), value in any_json()) {
+        let strict: HeartbeatData = serde_json::from_value(heartbeat.clone()).unwrap();
+        prop_assert_eq!(from_slice::<HeartbeatData>(heartbeat.to_string().as_bytes()).unwrap(), strict);
+        prop_assert_eq!(from_slice::<Value>(value.to_string().as_bytes()).unwrap(), value);
+    }
+}
+
+#[test]
+fn a_compressed_registration_is_read() {
+    use std::io::Write;
+    let mut plain = Vec::new();
+    let mut part = |text: &str| {
+        plain.extend_from_slice(&(text.len() as i32).to_be_bytes());
+        plain.extend_from_slice(text.as_bytes());
+    };
+    part(r#"{"counter":3,"timestamp":9}"#);
+    plain.extend_from_slice(&2i32.to_be_bytes());
+    let mut part = |text: &str| {
+        plain.extend_from_slice(&(text.len() as i32).to_be_bytes());
+        plain.extend_from_slice(text.as_bytes());
+    };
+    part("T 4 8 6 SINGLE_TAG");
+    part(r#"U 1 1 2 MULTI_TAG {"message.type":"FIFO"}"#);
+    part("[]");
+    let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::new(9));
+    encoder.write_all(&plain).unwrap();
+    let body = encoder.finish().unwrap();
+    let read = RegisterBrokerBody::decode(&body, true, 409).unwrap();
+    let wrapper = read.topic_config_serialize_wrapper;
+    assert_eq!(
+        (wrapper.data_version.counter, wrapper.data_version.timestamp),
+        (3, 9)
+    );
+    let topic = &wrapper.topic_config_table["T"];
+    assert_eq!(
+        (topic.read_queue_nums, topic.write_queue_nums, topic.perm),
+        (4, 8, 6)
+    );
+    assert_eq!(
+        wrapper.topic_config_table["U"].attributes["message.type"],
+        "FIFO"
+    );
+    assert!(RegisterBrokerBody::decode(&body[..10], true, 409).is_err());
+    let bare = RegisterBrokerBody::decode(br#"{"dataVersion":{"counter":1}}"#, false, 30).unwrap();
+    assert_eq!(bare.topic_config_serialize_wrapper.data_version.counter, 1);
+}

@@ -1,0 +1,425 @@
+//! Converts a JSON value to the type of a field, as fastjson's `TypeUtils` and its package `parser.deserializer` do.
+//! Clients in other languages depend on these conversions: the C++ client writes enums as numbers and numbers as text.
+//!
+//! | Type | Accepted values |
+//! |---|---|
+//! | number | text with a number, also with a fraction (which is cut off) or with commas between digits; a boolean as 1 or 0 |
+//! | boolean | `"true"`, `"T"`, `"Y"`, `"1"` in any letter case, and their opposites; of the numbers only 1 is true |
+//! | text | a number, a boolean, and an object or array as compact JSON text |
+//! | enum | its name in any letter case, or its ordinal: variants have upstream's order |
+//! | list | a single value; nulls in a list are left out |
+//! | field | its name in another letter case, with `_` or `-` in it, or with `is` before it |
+//!
+//! Empty text counts as a missing value, unless the type is text.
+
+use std::cell::RefCell;
+use std::collections::HashSet;
+
+use serde::de::value::StrDeserializer;
+use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, Visitor};
+use serde::forward_to_deserialize_any;
+use serde_json::{Error, Map, Number, Value};
+
+use crate::ext::parse_int;
+
+/// Converts `value` to a `T`.
+pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
+    let blanks = Blanks::default();
+    let read = T::deserialize(Typed {
+        value,
+        blanks: &blanks,
+    })?;
+    if blanks.0.borrow().is_empty() {
+        return Ok(read);
+    }
+    if blanks.has(value) {
+        // The whole document is empty. A damaged file must not be read as an empty table.
+        return Err(Error::custom("there is no value"));
+    }
+    // During the first pass, the types showed which texts count as missing values. In the second pass these are left
+    // out, so that their fields get their defaults.
+    T::deserialize(Typed {
+        value,
+        blanks: &blanks,
+    })
+}
+
+/// Values that count as missing, found in the first pass. They are identified by their addresses.
+#[derive(Default)]
+struct Blanks(RefCell<HashSet<*const Value>>);
+
+impl Blanks {
+    fn add(&self, value: &Value) {
+        self.0.borrow_mut().insert(std::ptr::from_ref(value));
+    }
+
+    fn has(&self, value: &Value) -> bool {
+        let blanks = self.0.borrow();
+        !blanks.is_empty() && blanks.contains(&std::ptr::from_ref(value))
+    }
+}
+
+/// Whether the text counts as a missing value where a number, a boolean or a list is expected.
+fn is_blank(text: &str) -> bool {
+    text.is_empty() || text.eq_ignore_ascii_case("null")
+}
+
+fn whole_number(text: &str) -> Option<Number> {
+    if let Ok(large) = text.parse::<u64>() {
+        return Some(large.into());
+    }
+    parse_int(text.as_bytes())
+        .or_else(|| parse_int(text.replace(',', "").as_bytes()))
+        .map(Number::from)
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    let is = |names: [&str; 4]| names.iter().any(|name| text.eq_ignore_ascii_case(name));
+    match () {
+        () if is(["true", "t", "y", "1"]) => Some(true),
+        () if is(["false", "f", "n", "0"]) => Some(false),
+        () => None,
+    }
+}
+
+/// Whether the key `written` belongs to the field `name`, by the rules of fastjson's `smartMatch`.
+fn names_field(written: &str, name: &str) -> bool {
+    fn letters(text: &str) -> impl Iterator<Item = u8> {
+        text.bytes()
+            .filter(|byte| !matches!(byte, b'_' | b'-'))
+            .map(|byte| byte.to_ascii_lowercase())
+    }
+    letters(written).eq(letters(name))
+        || written
+            .strip_prefix("is")
+            .is_some_and(|rest| letters(rest).eq(letters(name)))
+}
+
+#[derive(Clone, Copy)]
+struct Typed<'a> {
+    value: &'a Value,
+    blanks: &'a Blanks,
+}
+
+impl<'a> Typed<'a> {
+    fn of(self, value: &'a Value) -> Self {
+        Self { value, ..self }
+    }
+
+    fn unusable(self, wanted: &str) -> Error {
+        const SHOWN: usize = 40;
+        let text = self.value.to_string();
+        let shown: String = text.chars().take(SHOWN).collect();
+        let more = if shown.len() < text.len() { "…" } else { "" };
+        Error::custom(format_args!("{shown}{more} is not {wanted}"))
+    }
+
+    /// Whether this text counts as a missing value. If so, it is noted for the second pass.
+    fn blank(self) -> bool {
+        let blank = matches!(self.value, Value::String(text) if is_blank(text));
+        if blank {
+            self.blanks.add(self.value);
+        }
+        blank
+    }
+
+    fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = match self.value {
+            _ if self.blank() => Some(0.into()),
+            Value::Number(number) if number.is_f64() => whole_number(&number.to_string()),
+            Value::Number(number) => Some(number.clone()),
+            Value::String(text) => whole_number(text),
+            Value::Bool(yes) => Some(i64::from(*yes).into()),
+            _ => None,
+        };
+        visit_number(
+            &number.ok_or_else(|| self.unusable("a whole number"))?,
+            visitor,
+        )
+    }
+
+    fn visit_fraction<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = match self.value {
+            _ if self.blank() => Some(0.0),
+            Value::Number(number) => number.as_f64(),
+            Value::String(text) => text.trim().parse().ok(),
+            _ => None,
+        };
+        visitor.visit_f64(number.ok_or_else(|| self.unusable("a number"))?)
+    }
+
+    /// The object; `None` for an empty list, which PHP and Lua write for an empty object, and for empty text.
+    fn object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
+        match self.value {
+            Value::Object(object) => Ok(Some(object)),
+            Value::Array(none) if none.is_empty() => Ok(None),
+            _ if self.blank() => Ok(None),
+            _ => Err(self.unusable("an object")),
+        }
+    }
+
+    /// The members of an object with the names of `fields`. An exact name has priority over a similar one.
+    fn members(self, fields: &'static [&'static str]) -> Result<Members<'a>, Error> {
+        let Some(object) = self.object()? else {
+            self.blanks.add(self.value);
+            return Ok(Members::new(self, Vec::new()));
+        };
+        let mut members: Vec<(&str, &Value)> = fields
+            .iter()
+            .filter_map(|field| Some((*field, object.get(*field)?)))
+            .collect();
+        if members.len() < object.len() {
+            for (written, value) in object {
+                if let Some(field) = fields.iter().find(|field| names_field(written, field))
+                    && members.iter().all(|(taken, _)| taken != field)
+                {
+                    members.push((field, value));
+                }
+            }
+        }
+        Ok(Members::new(self, members))
+    }
+}
+
+fn visit_number<'de, V: Visitor<'de>>(number: &Number, visitor: V) -> Result<V::Value, Error> {
+    match (number.as_i64(), number.as_u64()) {
+        (Some(number), _) => visitor.visit_i64(number),
+        (None, Some(number)) => visitor.visit_u64(number),
+        (None, None) => visitor.visit_f64(number.as_f64().unwrap_or_default()),
+    }
+}
+
+macro_rules! numbers {
+    ($visit:ident: $($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.$visit(visitor)
+        })*
+    };
+}
+
+impl<'de> de::Deserializer<'de> for Typed<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(yes) => visitor.visit_bool(*yes),
+            Value::Number(number) => visit_number(number, visitor),
+            Value::String(text) => visitor.visit_str(text),
+            Value::Array(items) => visitor.visit_seq(Items {
+                parent: self,
+                items: items.iter(),
+                nulls: true,
+            }),
+            Value::Object(_) => self.deserialize_map(visitor),
+        }
+    }
+
+    numbers! { visit_whole: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
+    numbers! { visit_fraction: deserialize_f32 deserialize_f64 }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let yes = match self.value {
+            _ if self.blank() => Some(false),
+            Value::Bool(yes) => Some(*yes),
+            Value::Number(number) => Some(number.as_f64() == Some(1.0)),
+            Value::String(text) => boolean(text),
+            _ => None,
+        };
+        visitor.visit_bool(yes.ok_or_else(|| self.unusable("a boolean"))?)
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::String(text) => visitor.visit_str(text),
+            other => visitor.visit_string(other.to_string()),
+        }
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Null => visitor.visit_none(),
+            _ => visitor.visit_some(self),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let items = match self.value {
+            _ if self.blank() => &[],
+            Value::Array(items) => items.as_slice(),
+            single => std::slice::from_ref(single),
+        };
+        visitor.visit_seq(Items {
+            parent: self,
+            items: items.iter(),
+            nulls: false,
+        })
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let members = self.object()?.into_iter().flatten();
+        let members = members.map(|(key, value)| (&**key, value)).collect();
+        visitor.visit_map(Members::new(self, members))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_map(self.members(fields)?)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let ordinal = |number: &Number| usize::try_from(number.as_i64()?).ok();
+        let variant = match self.value {
+            _ if self.blank() => variants.first().copied(),
+            Value::Number(number) => ordinal(number).and_then(|at| variants.get(at).copied()),
+            Value::String(text) => variants
+                .iter()
+                .find(|variant| variant.eq_ignore_ascii_case(text))
+                .or_else(|| variants.get(text.parse::<usize>().ok()?))
+                .copied(),
+            // An enum whose variants contain values.
+            other => return other.clone().deserialize_enum(name, variants, visitor),
+        };
+        match (variant, self.value) {
+            (Some(variant), _) => visitor.visit_enum(variant.into_deserializer()),
+            // The type may have a variant for unknown names.
+            (None, Value::String(text)) => visitor.visit_enum(text.as_str().into_deserializer()),
+            (None, other) => visitor.visit_enum(other.to_string().into_deserializer()),
+        }
+    }
+
+    forward_to_deserialize_any! {
+        i128 u128 char bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
+    }
+}
+
+struct Items<'a> {
+    parent: Typed<'a>,
+    items: std::slice::Iter<'a, Value>,
+    /// Whether nulls are kept. They are if any type of value is accepted.
+    nulls: bool,
+}
+
+impl<'de> de::SeqAccess<'de> for Items<'_> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let (nulls, blanks) = (self.nulls, self.parent.blanks);
+        self.items
+            .find(|item| (nulls || !item.is_null()) && !blanks.has(item))
+            .map(|item| seed.deserialize(self.parent.of(item)))
+            .transpose()
+    }
+}
+
+struct Members<'a> {
+    parent: Typed<'a>,
+    members: std::vec::IntoIter<(&'a str, &'a Value)>,
+    current: Option<(&'a str, &'a Value)>,
+}
+
+impl<'a> Members<'a> {
+    fn new(parent: Typed<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
+        Self {
+            parent,
+            members: members.into_iter(),
+            current: None,
+        }
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Members<'_> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
+        let blanks = self.parent.blanks;
+        self.current = self.members.find(|(_, value)| !blanks.has(value));
+        self.current
+            .map(|(key, _)| seed.deserialize(Key(key)))
+            .transpose()
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        let (key, value) = self
+            .current
+            .take()
+            .ok_or_else(|| Error::custom("a value without a key"))?;
+        seed.deserialize(self.parent.of(value))
+            .map_err(|error| Error::custom(format_args!("{key}: {error}")))
+    }
+}
+
+/// A key of an object: text, or a number in quotes.
+struct Key<'a>(&'a str);
+
+impl Key<'_> {
+    fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = whole_number(self.0).ok_or_else(|| {
+            Error::custom(format_args!("the key {:?} is not a whole number", self.0))
+        })?;
+        visit_number(&number, visitor)
+    }
+}
+
+impl<'de> de::Deserializer<'de> for Key<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_str(self.0)
+    }
+
+    numbers! { visit_whole: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        StrDeserializer::new(self.0).deserialize_enum(name, variants, visitor)
+    }
+
+    forward_to_deserialize_any! {
+        bool i128 u128 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple
+        tuple_struct map struct identifier ignored_any
+    }
+}

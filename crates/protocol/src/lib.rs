@@ -1,0 +1,61 @@
+//! The protocol as functions over data, without sockets, clocks and tasks.
+
+pub mod body;
+pub mod command;
+pub mod compression;
+pub mod ext;
+pub mod frame;
+pub mod header;
+mod header_memory;
+mod header_view;
+pub mod json;
+mod known_send;
+pub mod language;
+pub mod message;
+pub mod pull;
+pub mod request_code;
+pub mod response_code;
+pub mod send;
+mod text;
+
+pub use command::RemotingCommand;
+pub use ext::{ExtFields, HeaderError};
+pub use frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, MAX_FRAME, SerializeType};
+pub use header_memory::HeaderMemory;
+pub use header_view::{ExtIter, HeaderView};
+pub use language::LanguageCode;
+pub use text::RawText;
+
+/// The number of the version V4_9_8, which is sent in every frame. Clients use it to find out which features a broker
+/// supports, so it describes the supported features and not our own release.
+pub const VERSION: i32 = 409;
+
+/// The number of a release such as `5.3.3`; `None` for those without a number of their own.
+pub fn version_number(release: &str) -> Option<i32> {
+    const V4_0_0: i32 = 213;
+    let mut parts = release.split(['.', '-']).map(str::parse::<u8>);
+    let mut digit = || parts.next()?.ok().filter(|part| *part < 10).map(i32::from);
+    let release = digit()? * 100 + digit()? * 10 + digit()?;
+    (400..600)
+        .contains(&release)
+        .then(|| (release - 400) * 2 + V4_0_0)
+}
+
+/// Upstream's `MQVersion.getVersionDesc`. Since 4.0 every release has two numbers: for the snapshot and for the release.
+pub fn version_name(version: i32) -> String {
+    const V4_0_0_SNAPSHOT: i32 = 212;
+    const LAST: i32 = 611;
+    if version < V4_0_0_SNAPSHOT {
+        return "V3".to_owned();
+    }
+    if version > LAST {
+        return "HIGHER_VERSION".to_owned();
+    }
+    let (release, final_one) = ((version - V4_0_0_SNAPSHOT) / 2 + 400, version % 2 == 1);
+    let suffix = if final_one { "" } else { "_SNAPSHOT" };
+    let (major, minor, patch) = (release / 100, release / 10 % 10, release % 10);
+    format!("V{major}_{minor}_{patch}{suffix}")
+}
+
+#[cfg(test)]
+mod tests;

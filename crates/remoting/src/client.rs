@@ -1,0 +1,312 @@
+//! The client side. There is one connection for each address, which is opened when it is needed, and opened again after
+//! it has closed.
+//!
+//! An address is a name and a port. The name is resolved for each connection, so a server that has moved is found by
+//! the next call. A handler gets the requests that the server sends.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use parking_lot::{Mutex, RwLock};
+use tokio::net::TcpStream;
+use tokio_util::task::TaskTracker;
+
+use crate::connection::{Connection, InvokeError, Request, Shared};
+use crate::resolver::Resolver;
+use crate::server::{ServerConfig, Service};
+use crate::signature::Credentials;
+use crate::tls::{Stream, Tls};
+use protocol::{RemotingCommand, SerializeType};
+
+/// Longest frame that the client reads. Apache's brokers send whole tables of any length, which Apache's own clients
+/// refuse.
+const MAX_ANSWER: usize = 128 * 1024 * 1024;
+
+#[derive(Clone, Debug)]
+pub struct ClientConfig {
+    /// Limits of each connection for frames, idle time and output.
+    pub limits: ServerConfig,
+    /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as upstream.
+    pub connect_timeout: Duration,
+    /// Format of request headers. Default: JSON.
+    pub serialize_type: SerializeType,
+    pub resolver: Resolver,
+    /// Source address of connections. Tests and the laptop runner give each node its own.
+    pub bind: Option<std::net::IpAddr>,
+    /// Connections use TLS if these settings say so. Default: none.
+    pub tls: Option<Arc<Tls>>,
+    /// The user who signs all requests. Default: none.
+    pub credentials: Option<Arc<Credentials>>,
+}
+
+impl Default for ClientConfig {
+    fn default() -> Self {
+        Self {
+            limits: ServerConfig {
+                max_frame: MAX_ANSWER,
+                ..ServerConfig::default()
+            },
+            connect_timeout: Duration::from_secs(3),
+            serialize_type: SerializeType::Json,
+            resolver: Resolver::from_env(),
+            bind: None,
+            tls: None,
+            credentials: None,
+        }
+    }
+}
+
+/// Handles a request from the server. The returned answer is sent, unless the request is oneway. It runs on the
+/// connection's task and must not block; a slow answer can be sent later with [`Connection::send`].
+pub type Handler =
+    Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
+
+/// A client. It is cheap to clone, and clones share their connections. Dropping the last clone closes them.
+#[derive(Clone)]
+pub struct RemotingClient {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    config: Arc<ClientConfig>,
+    /// The async lock in a slot prevents two callers from opening two connections to one address.
+    slots: Mutex<HashMap<String, Arc<Slot>>>,
+    service: Arc<Callbacks>,
+    shared: Arc<Shared>,
+    tasks: TaskTracker,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.shared.stop();
+    }
+}
+
+#[derive(Default)]
+struct Slot {
+    connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
+}
+
+#[derive(Default)]
+struct Callbacks {
+    handler: RwLock<Option<Handler>>,
+}
+
+impl Service for Callbacks {
+    type Local = ();
+
+    fn request(
+        &self,
+        connection: &Arc<Connection>,
+        _local: &mut (),
+        request: Request<'_>,
+        out: &mut BytesMut,
+    ) {
+        let handler = self.handler.read().clone();
+        let answer = match handler {
+            Some(handler) => handler(connection, request.to_command()),
+            None => Some(RemotingCommand::not_supported(request.header.code)),
+        };
+        if let Some(answer) = answer {
+            answer.reply_to(&request).encode(out);
+        }
+    }
+}
+
+impl Default for RemotingClient {
+    fn default() -> Self {
+        Self::new(ClientConfig::default())
+    }
+}
+
+impl RemotingClient {
+    pub fn new(config: ClientConfig) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                config: Arc::new(config),
+                slots: Mutex::default(),
+                service: Arc::default(),
+                shared: Arc::default(),
+                tasks: TaskTracker::new(),
+            }),
+        }
+    }
+
+    /// A client with the same settings and connections of its own, whose requests another user signs.
+    #[must_use]
+    pub fn signed_as(&self, credentials: Option<Arc<Credentials>>) -> Self {
+        Self::new(ClientConfig {
+            credentials,
+            ..ClientConfig::clone(&self.inner.config)
+        })
+    }
+
+    /// Sets the handler for requests from servers.
+    pub fn set_handler(
+        &self,
+        handler: impl Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand>
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        *self.inner.service.handler.write() = Some(Arc::new(handler));
+    }
+
+    pub fn resolver(&self) -> &Resolver {
+        &self.inner.config.resolver
+    }
+
+    /// Whether a user signs the requests.
+    pub fn signs(&self) -> bool {
+        self.inner.config.credentials.is_some()
+    }
+
+    /// Whether this user signs the requests.
+    pub fn signs_as(&self, user: &str) -> bool {
+        let credentials = self.inner.config.credentials.as_ref();
+        credentials.is_some_and(|credentials| credentials.access_key == user)
+    }
+
+    /// Sends a request to `address` (`host:port`) and waits for the answer. The limit includes the time for opening a
+    /// connection.
+    pub async fn invoke(
+        &self,
+        address: &str,
+        mut command: RemotingCommand,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, InvokeError> {
+        command.serialize_type = self.inner.config.serialize_type;
+        let call = async {
+            let connection = self.connection(address).await?;
+            connection.invoke(command, timeout).await
+        };
+        match tokio::time::timeout(timeout, call).await {
+            Ok(result) => result,
+            Err(_) => Err(InvokeError::Timeout(address.to_owned(), timeout)),
+        }
+    }
+
+    /// Sends a request without an answer. Success means that it was queued.
+    pub async fn oneway(
+        &self,
+        address: &str,
+        mut command: RemotingCommand,
+    ) -> Result<(), InvokeError> {
+        command.serialize_type = self.inner.config.serialize_type;
+        let connection = self.connection(address).await?;
+        if connection.oneway(command) {
+            Ok(())
+        } else {
+            Err(InvokeError::Closed(address.to_owned()))
+        }
+    }
+
+    /// The open connection to `address`; opens one if there is none.
+    pub async fn connection(&self, address: &str) -> Result<Arc<Connection>, InvokeError> {
+        let slot = Arc::clone(
+            self.inner
+                .slots
+                .lock()
+                .entry(address.to_owned())
+                .or_default(),
+        );
+        let mut connection = slot.connection.lock().await;
+        if let Some(open) = connection
+            .as_ref()
+            .filter(|connection| connection.is_open())
+        {
+            return Ok(Arc::clone(open));
+        }
+        let stream = self
+            .connect(address)
+            .await
+            .map_err(|error| InvokeError::Connect(address.to_owned(), error))?;
+        let made = self
+            .spawn(stream)
+            .map_err(|error| InvokeError::Connect(address.to_owned(), error))?;
+        *connection = Some(Arc::clone(&made));
+        Ok(made)
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<Stream> {
+        let config = &self.inner.config;
+        let attempt = async {
+            let mut last = None;
+            for target in config.resolver.lookup(address).await? {
+                match connect_from(config.bind, target).await {
+                    Ok(stream) => {
+                        return match &config.tls {
+                            Some(tls) => tls.connect(address, stream).await,
+                            None => Ok(Stream::Plain(stream)),
+                        };
+                    }
+                    Err(error) => last = Some(error),
+                }
+            }
+            Err(last.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+        };
+        match tokio::time::timeout(config.connect_timeout, attempt).await {
+            Ok(result) => result,
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    fn spawn(&self, stream: Stream) -> io::Result<Arc<Connection>> {
+        let socket = stream.socket();
+        socket.set_nodelay(true)?;
+        let limits = &self.inner.config.limits;
+        let connection = Connection::new(
+            socket.peer_addr()?,
+            socket.local_addr()?,
+            limits,
+            Arc::clone(&self.inner.shared),
+            self.inner.config.credentials.clone(),
+        );
+        let (config, service, handle) = (
+            Arc::clone(&self.inner.config),
+            Arc::clone(&self.inner.service),
+            Arc::clone(&connection),
+        );
+        self.inner.tasks.spawn(async move {
+            crate::connection::run_over(&handle, stream, &config.limits, &*service).await;
+        });
+        Ok(connection)
+    }
+
+    /// Closes the connection to `address`, if there is one.
+    pub fn disconnect(&self, address: &str) {
+        let slot = self.inner.slots.lock().remove(address);
+        if let Some(slot) = slot
+            && let Ok(connection) = slot.connection.try_lock()
+            && let Some(connection) = connection.as_ref()
+        {
+            connection.close();
+        }
+    }
+
+    /// Writes queued output, closes every connection and waits for their tasks.
+    pub async fn shutdown(&self) {
+        self.inner.shared.stop();
+        self.inner.tasks.close();
+        self.inner.tasks.wait().await;
+    }
+}
+
+async fn connect_from(bind: Option<std::net::IpAddr>, target: SocketAddr) -> io::Result<TcpStream> {
+    match bind {
+        Some(source) if source.is_ipv4() == target.is_ipv4() => {
+            let socket = if target.is_ipv4() {
+                tokio::net::TcpSocket::new_v4()?
+            } else {
+                tokio::net::TcpSocket::new_v6()?
+            };
+            socket.bind(SocketAddr::new(source, 0))?;
+            socket.connect(target).await
+        }
+        _ => TcpStream::connect(target).await,
+    }
+}

@@ -1,0 +1,942 @@
+//! A connection: the task that owns the socket, and the handle that other threads use.
+//!
+//! The task reads into a buffer that it reuses, passes every complete frame of a read to the service, and writes all
+//! answers with one call. If another thread sends a frame while the task sleeps and has no unsent output, that thread
+//! writes it directly to the socket. Otherwise, and if the socket does not accept all of it, the frame goes into the
+//! outbox, and the task is woken if it sleeps.
+//!
+//! Memory is limited. A buffer for a long frame grows only as its bytes arrive. For unsent output there are two limits:
+//! at the first the task stops reading, at the second the connection is closed.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::io::poll_read_buf;
+use tokio_util::sync::CancellationToken;
+
+use crate::outage::Outage;
+use crate::server::{ServerConfig, Service};
+use crate::signature::Credentials;
+use crate::tls::{self, Stream};
+use protocol::command::{ReplyKey, ReplyTarget};
+use protocol::frame::{MAX_BODY, split_frame};
+use protocol::{DecodeError, HeaderMemory, HeaderView, RemotingCommand, SerializeType};
+
+/// Initial size of a read buffer. It is enough for a pull or a heartbeat.
+const READ_BUFFER: usize = 8 * 1024;
+
+/// A buffer that was filled by one read grows up to this size, so that a busy sender needs fewer reads.
+const READ_BUFFER_BUSY: usize = 128 * 1024;
+
+/// Larger buffers are freed when they are empty.
+const BUFFER_KEPT: usize = 256 * 1024;
+
+/// Longest plausible frame. If another protocol's text is read as a length, the value is usually higher.
+const CREDIBLE_FRAME: usize = 1 << 30;
+
+/// Why a call of [`Connection::invoke`] has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum InvokeError {
+    #[error("no connection to {0}: {1}")]
+    Connect(String, std::io::Error),
+    #[error("connection to {0} closed before the answer came")]
+    Closed(String),
+    #[error("{0} did not answer within {1:?}")]
+    Timeout(String, Duration),
+    #[error(
+        "the request to {0} has {1} bytes, but a frame can have only {MAX_BODY}: send it in several requests"
+    )]
+    TooLong(String, usize),
+}
+
+/// Output of other threads for the connection's task.
+#[derive(Default)]
+struct Outbox {
+    frames: BytesMut,
+    /// Unsent bytes of the task itself, as it last reported. They count towards the limit.
+    unsent: usize,
+    /// Set while the task sleeps and has not been woken yet.
+    waker: Option<Waker>,
+    /// The socket, if there is one, until the connection has ended.
+    socket: Option<Arc<OwnedWriteHalf>>,
+    /// The first frame in `frames` is partly sent, so its rest must be sent before anything else.
+    begun: bool,
+    /// Another thread has written to the socket since the task last checked.
+    sent: bool,
+}
+
+impl Outbox {
+    /// Writes as much as the socket accepts at once, and returns the number of bytes. This is allowed only while the
+    /// task sleeps and has no unsent output, so that frames are never mixed.
+    fn send_now(&mut self, frames: &[u8]) -> usize {
+        if self.waker.is_none() || self.unsent > 0 || !self.frames.is_empty() {
+            return 0;
+        }
+        // The task will get the same error and handle it.
+        let sent = match &self.socket {
+            Some(socket) => socket.try_write(frames).unwrap_or(0),
+            None => 0,
+        };
+        self.sent |= sent > 0;
+        self.begun = sent > 0 && sent < frames.len();
+        sent
+    }
+}
+
+/// State that all connections of a server or client share.
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    /// Bytes in their buffers for incomplete long frames.
+    incomplete: AtomicUsize,
+    /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the token.
+    stopping: AtomicBool,
+    stop: CancellationToken,
+    /// Limits log lines about too long frames.
+    refused: Mutex<Outage>,
+}
+
+impl Shared {
+    /// Waits for [`Shared::stop`].
+    pub(crate) async fn stopped(&self) {
+        self.stop.cancelled().await;
+    }
+
+    /// Closes all connections, including later ones.
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.stop.cancel();
+    }
+}
+
+/// A TCP socket. The connection's handle shares its writing half.
+pub(crate) struct Socket {
+    read: OwnedReadHalf,
+    write: Arc<OwnedWriteHalf>,
+}
+
+impl Socket {
+    pub(crate) fn new(stream: TcpStream, connection: &Connection) -> Self {
+        let (read, write) = stream.into_split();
+        let write = Arc::new(write);
+        connection.outbox.lock().socket = Some(Arc::clone(&write));
+        Self { read, write }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.read).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        let stream: &TcpStream = (*self.write).as_ref();
+        loop {
+            std::task::ready!(stream.poll_write_ready(cx))?;
+            match stream.try_write(bytes) {
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                done => return Poll::Ready(done),
+            }
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// The handle of a connection. Frames are sent in the order in which they are passed to it. After the connection has
+/// closed they are dropped.
+pub struct Connection {
+    id: u64,
+    peer: SocketAddr,
+    local: SocketAddr,
+    outbox_hard_limit: usize,
+    shared: Arc<Shared>,
+    open: AtomicBool,
+    outbox: Mutex<Outbox>,
+    in_flight: AtomicUsize,
+    next_opaque: AtomicI32,
+    waiting: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
+    /// The user who signs the requests that are sent here.
+    credentials: Option<Arc<Credentials>>,
+    /// The other side has shown a certificate.
+    certified: AtomicBool,
+    /// Gets the frames at once, if the peer is in this process.
+    receiver: Option<Receiver>,
+}
+
+/// Takes the frames that are sent through a handle. They are complete.
+pub(crate) type Receiver = Box<dyn Fn(&Connection, &[u8]) + Send + Sync>;
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection")
+            .field("id", &self.id)
+            .field("peer", &self.peer)
+            .field("open", &self.is_open())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Connection {
+    pub(crate) fn new(
+        peer: SocketAddr,
+        local: SocketAddr,
+        config: &ServerConfig,
+        shared: Arc<Shared>,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Arc<Self> {
+        Arc::new(Self::unshared(peer, local, config, shared, credentials))
+    }
+
+    /// A handle whose peer is in this process.
+    pub(crate) fn within(
+        peer: SocketAddr,
+        local: SocketAddr,
+        config: &ServerConfig,
+        receiver: Receiver,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            receiver: Some(receiver),
+            ..Self::unshared(peer, local, config, Arc::default(), None)
+        })
+    }
+
+    fn unshared(
+        peer: SocketAddr,
+        local: SocketAddr,
+        config: &ServerConfig,
+        shared: Arc<Shared>,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            peer,
+            local,
+            outbox_hard_limit: config.outbox_hard_limit,
+            shared,
+            open: AtomicBool::new(true),
+            outbox: Mutex::default(),
+            in_flight: AtomicUsize::new(0),
+            next_opaque: AtomicI32::new(0),
+            waiting: Mutex::default(),
+            credentials,
+            certified: AtomicBool::new(false),
+            receiver: None,
+        }
+    }
+
+    pub(crate) fn certify(&self, certified: bool) {
+        self.certified.store(certified, Ordering::Relaxed);
+    }
+
+    /// Whether the other side has shown a certificate, see [`crate::tls::Stream::is_certified`].
+    pub fn is_certified(&self) -> bool {
+        self.certified.load(Ordering::Relaxed)
+    }
+
+    /// A handle without a socket, for tests of request handlers. Sent frames stay in the outbox.
+    pub fn detached(peer: SocketAddr, local: SocketAddr) -> Arc<Self> {
+        Self::new(peer, local, &ServerConfig::default(), Arc::default(), None)
+    }
+
+    /// Takes the frames that were sent through a [`Connection::detached`] handle.
+    pub fn take_sent(&self) -> BytesMut {
+        std::mem::take(&mut self.outbox.lock().frames)
+    }
+
+    /// Unique in this process; never reused.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
+    pub fn local(&self) -> SocketAddr {
+        self.local
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.open.load(Ordering::Acquire)
+    }
+
+    /// Bytes of this connection's requests whose answers are still waiting, as counted by the service.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that are waiting to be sent to the peer.
+    pub fn unread(&self) -> usize {
+        let outbox = self.outbox.lock();
+        outbox.frames.len() + outbox.unsent
+    }
+
+    /// Counts a request whose answer has to wait.
+    pub fn begin_waiting(&self, bytes: usize) {
+        self.in_flight.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Ends the count of [`Connection::begin_waiting`].
+    pub fn end_waiting(&self, bytes: usize) {
+        self.in_flight.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Closes the connection. Output in the outbox may be lost.
+    pub fn close(&self) {
+        self.open.store(false, Ordering::Release);
+        let waker = self.outbox.lock().waker.take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Sends or queues a frame. Returns false if the connection is closed. Answers to oneway requests are dropped.
+    pub fn send(&self, command: &RemotingCommand) -> bool {
+        if command.is_unwanted() {
+            return self.is_open();
+        }
+        let mut frame = BytesMut::new();
+        command.encode(&mut frame);
+        self.send_encoded(&frame)
+    }
+
+    /// Sends or queues frames that are already encoded with their length fields.
+    pub fn send_encoded(&self, frames: &[u8]) -> bool {
+        if !self.is_open() {
+            return false;
+        }
+        if let Some(receiver) = &self.receiver {
+            receiver(self, frames);
+            return true;
+        }
+        let mut outbox = self.outbox.lock();
+        let sent = outbox.send_now(frames);
+        let rest = &frames[sent..];
+        if rest.is_empty() {
+            return true;
+        }
+        outbox.frames.extend_from_slice(rest);
+        let waker = outbox.waker.take();
+        let full = outbox.frames.len() + outbox.unsent > self.outbox_hard_limit;
+        if full {
+            outbox.frames = BytesMut::new();
+        }
+        drop(outbox);
+        if full {
+            tracing::debug!(peer = %self.peer, "closed a connection whose peer does not read its answers");
+            self.open.store(false, Ordering::Release);
+        }
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        !full
+    }
+
+    /// Sends a request without an answer.
+    pub fn oneway(&self, command: RemotingCommand) -> bool {
+        let mut command = command.oneway();
+        command.opaque = self.next_opaque();
+        self.sign(&mut command);
+        self.send(&command)
+    }
+
+    /// Sends a request and waits for its answer. The connection assigns the opaque.
+    pub async fn invoke(
+        &self,
+        mut command: RemotingCommand,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, InvokeError> {
+        let expected = self.expect(&mut command)?;
+        if !self.send(&command) {
+            return Err(InvokeError::Closed(self.peer.to_string()));
+        }
+        expected.answer(timeout).await
+    }
+
+    /// Prepares a request whose answer the caller will wait for. It must be sent afterwards, and only if the connection is
+    /// open: if it closes right before the entry is added, nobody else would remove it.
+    pub(crate) fn expect(
+        &self,
+        command: &mut RemotingCommand,
+    ) -> Result<Expected<'_>, InvokeError> {
+        if command.is_too_long() {
+            return Err(InvokeError::TooLong(
+                self.peer.to_string(),
+                command.body.len(),
+            ));
+        }
+        let (sender, receiver) = oneshot::channel();
+        command.opaque = self.next_opaque();
+        self.sign(command);
+        self.waiting.lock().insert(command.opaque, sender);
+        Ok(Expected {
+            connection: self,
+            opaque: command.opaque,
+            receiver,
+        })
+    }
+
+    fn sign(&self, request: &mut RemotingCommand) {
+        if let Some(credentials) = &self.credentials {
+            credentials.sign(request);
+        }
+    }
+
+    fn next_opaque(&self) -> i32 {
+        self.next_opaque.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(crate) fn complete(&self, answer: RemotingCommand) {
+        let waiting = self.waiting.lock().remove(&answer.opaque);
+        match waiting {
+            Some(waiting) => {
+                // The caller may have stopped waiting meanwhile.
+                let _ = waiting.send(answer);
+            }
+            None => {
+                tracing::debug!(peer = %self.peer, opaque = answer.opaque, "got an answer without a waiting request");
+            }
+        }
+    }
+
+    pub(crate) fn fail_waiting(&self) {
+        self.waiting.lock().clear();
+    }
+}
+
+/// An answer that is waited for. Its entry is removed when the wait ends for any reason, so that timeouts do not fill the table.
+pub(crate) struct Expected<'a> {
+    connection: &'a Connection,
+    opaque: i32,
+    receiver: oneshot::Receiver<RemotingCommand>,
+}
+
+impl Expected<'_> {
+    pub(crate) async fn answer(
+        mut self,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, InvokeError> {
+        let peer = || self.connection.peer.to_string();
+        match tokio::time::timeout(timeout, &mut self.receiver).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(_)) => Err(InvokeError::Closed(peer())),
+            Err(_) => Err(InvokeError::Timeout(peer(), timeout)),
+        }
+    }
+}
+
+impl Drop for Expected<'_> {
+    fn drop(&mut self) {
+        self.connection.waiting.lock().remove(&self.opaque);
+    }
+}
+
+/// A request that borrows from the read buffer.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    pub header: HeaderView<'a>,
+    pub body: &'a [u8],
+    pub serialize_type: SerializeType,
+    /// Length of the frame, including the length field.
+    pub frame_len: usize,
+    /// When the last bytes of the request were read.
+    pub received: std::time::Instant,
+}
+
+impl Request<'_> {
+    /// An owned copy, for work that continues after the call.
+    pub fn to_command(&self) -> RemotingCommand {
+        RemotingCommand::from_view(
+            &self.header,
+            self.serialize_type,
+            Bytes::copy_from_slice(self.body),
+        )
+    }
+
+    pub fn reply_key(&self) -> ReplyKey {
+        ReplyKey {
+            opaque: self.header.opaque,
+            serialize_type: self.serialize_type,
+            oneway: self.header.is_oneway(),
+        }
+    }
+}
+
+impl ReplyTarget for Request<'_> {
+    fn opaque(&self) -> i32 {
+        self.header.opaque
+    }
+
+    fn serialize_type(&self) -> SerializeType {
+        self.serialize_type
+    }
+
+    fn is_oneway(&self) -> bool {
+        self.header.is_oneway()
+    }
+}
+
+/// Events for which the task waits.
+enum Event {
+    Received(usize),
+    Sent(usize),
+    /// There are frames in the outbox, or the connection was closed.
+    Outbox,
+    Timer,
+    Shutdown,
+    Failed(std::io::Error),
+    EndOfStream,
+}
+
+/// Runs a connection with or without TLS until it ends.
+pub(crate) async fn run_over<S: Service>(
+    connection: &Arc<Connection>,
+    stream: Stream,
+    config: &ServerConfig,
+    service: &S,
+) {
+    match stream {
+        Stream::Plain(stream) => {
+            let socket = Socket::new(stream, connection);
+            run(connection, socket, config, service).await;
+        }
+        // Only the task can encrypt, so the handle does not get the socket.
+        Stream::Tls(mut encrypted) => {
+            Box::pin(run(connection, &mut *encrypted, config, service)).await;
+            encrypted.close(config.linger).await;
+        }
+    }
+}
+
+/// Runs a connection until it ends. The peer, the service, an error, the idle limit or [`Shared::stop`] can end it.
+/// After a stop, queued output is still written for at most `config.linger`.
+pub(crate) async fn run<S: Service, IO: AsyncRead + AsyncWrite + Unpin>(
+    connection: &Arc<Connection>,
+    io: IO,
+    config: &ServerConfig,
+    service: &S,
+) {
+    service.opened(connection);
+    let mut closing = Closing {
+        connection,
+        service,
+        local: S::Local::default(),
+    };
+    let mut task = Task {
+        connection,
+        io,
+        config,
+        service,
+        headers: HeaderMemory::default(),
+        input: BytesMut::with_capacity(READ_BUFFER),
+        read_size: READ_BUFFER,
+        output: BytesMut::new(),
+        charged: 0,
+        active: Instant::now(),
+        partial_since: None,
+        greeted: false,
+        stalled: false,
+        draining: None,
+        armed: None,
+    };
+    let end = task.run(&mut closing.local).await;
+    if let End::Decode(DecodeError::TooLong(length)) = end
+        && length < CREDIBLE_FRAME
+    {
+        let mut refused = connection.shared.refused.lock();
+        if refused.failed(std::time::Instant::now(), "") {
+            tracing::warn!(
+                "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
+                connection.peer,
+                config.max_frame
+            );
+        }
+    }
+    tracing::debug!(peer = %connection.peer, reason = %end, "connection ended");
+}
+
+/// Cleans up at the end of the connection, even if a request handler panics.
+struct Closing<'a, S: Service> {
+    connection: &'a Arc<Connection>,
+    service: &'a S,
+    local: S::Local,
+}
+
+impl<S: Service> Drop for Closing<'_, S> {
+    fn drop(&mut self) {
+        self.connection.open.store(false, Ordering::Release);
+        self.connection.fail_waiting();
+        *self.connection.outbox.lock() = Outbox::default();
+        self.service.closed(self.connection, &mut self.local);
+    }
+}
+
+/// Why a connection ended, for the log.
+enum End {
+    Peer,
+    Closed,
+    Idle,
+    SlowFrame,
+    Shutdown,
+    Tls,
+    Incomplete,
+    Decode(DecodeError),
+    Io(std::io::Error),
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            End::Peer => f.write_str("closed by peer"),
+            End::Closed => f.write_str("closed here"),
+            End::Idle => f.write_str("idle"),
+            End::SlowFrame => f.write_str("a frame was not completed in time"),
+            End::Shutdown => f.write_str("shutdown"),
+            End::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
+            End::Incomplete => f.write_str("too much memory is used for incomplete frames"),
+            End::Decode(error) => write!(f, "malformed frame: {error}"),
+            End::Io(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+struct Task<'c, S: Service, IO> {
+    connection: &'c Arc<Connection>,
+    io: IO,
+    config: &'c ServerConfig,
+    service: &'c S,
+    headers: HeaderMemory,
+    input: BytesMut,
+    /// Free space in the buffer before each read.
+    read_size: usize,
+    output: BytesMut,
+    /// This connection's part of [`Shared::incomplete`].
+    charged: usize,
+    /// When bytes were last transferred in either direction.
+    active: Instant,
+    /// When the first bytes of the incomplete frame in the buffer arrived.
+    partial_since: Option<Instant>,
+    /// Whether the first byte was checked for TLS.
+    greeted: bool,
+    /// Complete frames are waiting in the buffer, because there is too much unsent output.
+    stalled: bool,
+    /// Set during a shutdown: the time until which output is still written.
+    draining: Option<Instant>,
+    /// The waker that the timer and the stop signal will wake. They are asked again only if it changes.
+    armed: Option<Waker>,
+}
+
+impl<S: Service, IO> Drop for Task<'_, S, IO> {
+    fn drop(&mut self) {
+        let total = &self.connection.shared.incomplete;
+        total.fetch_sub(self.charged, Ordering::Relaxed);
+    }
+}
+
+impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
+    async fn run(&mut self, local: &mut S::Local) -> End {
+        let shared = Arc::clone(&self.connection.shared);
+        let mut timer = pin!(sleep_until(self.deadline()));
+        let mut cancelled = pin!(shared.stop.cancelled());
+        loop {
+            self.collect_outbox();
+            if !self.connection.is_open() {
+                return End::Closed;
+            }
+            if self.draining.is_some() && self.output.is_empty() {
+                return End::Shutdown;
+            }
+            let event =
+                std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
+                    .await;
+            match event {
+                Event::Sent(count) => {
+                    self.output.advance(count);
+                    self.active = Instant::now();
+                    if self.output.is_empty() {
+                        if self.output.capacity() > BUFFER_KEPT {
+                            self.output = BytesMut::new();
+                        } else {
+                            self.output.clear();
+                        }
+                    }
+                    if self.stalled
+                        && self.output.len() <= self.config.outbox_limit / 2
+                        && let Err(end) = self.process(local)
+                    {
+                        return end;
+                    }
+                }
+                Event::Received(count) => {
+                    self.active = Instant::now();
+                    if let Err(end) = self.received(count, local) {
+                        return end;
+                    }
+                }
+                Event::Outbox => {}
+                Event::Timer => {
+                    let now = Instant::now();
+                    if std::mem::take(&mut self.connection.outbox.lock().sent) {
+                        self.active = now;
+                    }
+                    if self.draining.is_some_and(|until| until <= now) {
+                        return End::Shutdown;
+                    }
+                    if !self.stalled
+                        && self
+                            .partial_since
+                            .is_some_and(|since| since + self.config.idle <= now)
+                    {
+                        return End::SlowFrame;
+                    }
+                    if self.active + self.config.idle <= now {
+                        return End::Idle;
+                    }
+                    let deadline = self.deadline();
+                    timer.as_mut().reset(deadline);
+                    self.armed = None;
+                }
+                Event::Shutdown => {
+                    let until = Instant::now() + self.config.linger;
+                    self.draining = Some(until);
+                    timer.as_mut().reset(until);
+                    self.armed = None;
+                }
+                Event::EndOfStream => return End::Peer,
+                Event::Failed(error) => return End::Io(error),
+            }
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        let idle = self.active + self.config.idle;
+        match (self.draining, self.partial_since) {
+            (Some(until), _) => until,
+            (None, Some(since)) => idle.min(since + self.config.idle),
+            (None, None) => idle,
+        }
+    }
+
+    /// Takes over the output that other threads have queued.
+    fn collect_outbox(&mut self) {
+        let mut outbox = self.connection.outbox.lock();
+        outbox.waker = None;
+        if !outbox.frames.is_empty() {
+            if outbox.begun {
+                outbox.frames.extend_from_slice(&self.output);
+                self.output.clear();
+            }
+            if self.output.is_empty() {
+                std::mem::swap(&mut self.output, &mut outbox.frames);
+            } else {
+                self.output.extend_from_slice(&outbox.frames);
+                outbox.frames.clear();
+            }
+            outbox.begun = false;
+        }
+        outbox.unsent = self.output.len();
+    }
+
+    fn poll_event(
+        &mut self,
+        cx: &mut Context<'_>,
+        timer: Pin<&mut tokio::time::Sleep>,
+        cancelled: Pin<&mut impl Future<Output = ()>>,
+    ) -> Poll<Event> {
+        if !self.output.is_empty() {
+            match Pin::new(&mut self.io).poll_write(cx, &self.output) {
+                Poll::Ready(Ok(0)) => return Poll::Ready(Event::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(Event::Sent(count)),
+                Poll::Ready(Err(error)) => return Poll::Ready(Event::Failed(error)),
+                Poll::Pending => {}
+            }
+        }
+        // If the peer does not read its answers, the task stops reading from it. Further requests then wait in the
+        // peer's own socket.
+        if self.output.len() <= self.config.outbox_limit && !self.stalled && self.draining.is_none()
+        {
+            match self.poll_read(cx) {
+                Poll::Ready(Ok(0)) => return Poll::Ready(Event::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(Event::Received(count)),
+                Poll::Ready(Err(error)) => return Poll::Ready(Event::Failed(error)),
+                Poll::Pending => {}
+            }
+        }
+        let armed = self
+            .armed
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(cx.waker()));
+        if (!armed || timer.is_elapsed()) && timer.poll(cx).is_ready() {
+            return Poll::Ready(Event::Timer);
+        }
+        let stopping = self.connection.shared.stopping.load(Ordering::Acquire);
+        if self.draining.is_none() && (!armed || stopping) && cancelled.poll(cx).is_ready() {
+            return Poll::Ready(Event::Shutdown);
+        }
+        if !armed {
+            self.armed = Some(cx.waker().clone());
+        }
+        // This comes last, so that the task asks to be woken only if there is nothing left to do.
+        let mut outbox = self.connection.outbox.lock();
+        if !outbox.frames.is_empty() || !self.connection.is_open() {
+            return Poll::Ready(Event::Outbox);
+        }
+        match &mut outbox.waker {
+            Some(waker) => waker.clone_from(cx.waker()),
+            empty => *empty = Some(cx.waker().clone()),
+        }
+        Poll::Pending
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
+        if self.input.capacity() - self.input.len() < self.read_size / 2 {
+            // The buffer grows with the bytes that have arrived, and not by the length that the peer announced.
+            self.input.reserve(self.read_size.max(self.input.len()));
+        }
+        poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)
+    }
+
+    fn received(&mut self, count: usize, local: &mut S::Local) -> Result<(), End> {
+        if !self.greeted {
+            self.greeted = true;
+            if self.input.first() == Some(&tls::HANDSHAKE) {
+                return Err(End::Tls);
+            }
+        }
+        if count >= self.read_size {
+            self.read_size = (self.read_size * 2).min(READ_BUFFER_BUSY);
+        }
+        self.process(local)?;
+        self.charge()
+    }
+
+    /// Updates the shared count of buffer memory, if this buffer is larger than every connection may have.
+    fn charge(&mut self) -> Result<(), End> {
+        let needed = match self.input.capacity() {
+            capacity if capacity > 2 * READ_BUFFER_BUSY => capacity,
+            _ => 0,
+        };
+        if needed == self.charged {
+            return Ok(());
+        }
+        let total = &self.connection.shared.incomplete;
+        let before = if needed > self.charged {
+            total.fetch_add(needed - self.charged, Ordering::Relaxed)
+        } else {
+            total.fetch_sub(self.charged - needed, Ordering::Relaxed)
+        };
+        let grown = needed > self.charged;
+        let all = before + needed - self.charged;
+        self.charged = needed;
+        if grown && all > self.config.max_incomplete {
+            return Err(End::Incomplete);
+        }
+        Ok(())
+    }
+
+    /// Handles the complete frames in the buffer, and then the end of the batch. If there is too much unsent output,
+    /// the other frames wait until it is written.
+    fn process(&mut self, local: &mut S::Local) -> Result<(), End> {
+        let mut done = 0;
+        self.stalled = false;
+        let end = loop {
+            if self.output.len() > self.config.outbox_limit {
+                self.stalled = true;
+                break Ok(());
+            }
+            match self.frame(done, local) {
+                Ok(0) => break Ok(()),
+                Ok(length) => done += length,
+                Err(error) => break Err(End::Decode(error)),
+            }
+        };
+        if done > 0 {
+            self.service
+                .batch_end(self.connection, local, &mut self.output);
+            self.input.advance(done);
+        }
+        if self.input.is_empty() {
+            self.partial_since = None;
+            if self.input.capacity() > BUFFER_KEPT {
+                self.input = BytesMut::with_capacity(self.read_size);
+            }
+        } else if done > 0 || self.partial_since.is_none() {
+            self.partial_since = Some(self.active);
+        }
+        end
+    }
+
+    /// Handles the frame at `at` and returns its length; 0 if it is incomplete.
+    fn frame(&mut self, at: usize, local: &mut S::Local) -> Result<usize, DecodeError> {
+        let Some((length, rest)) = self.input[at..].split_first_chunk() else {
+            return Ok(0);
+        };
+        let length = u32::from_be_bytes(*length) as usize;
+        if length > self.config.max_frame {
+            return Err(DecodeError::TooLong(length));
+        }
+        let Some(frame) = rest.get(..length) else {
+            return Ok(0);
+        };
+        let (serialize_type, header, body) = split_frame(frame)?;
+        let mut strict = Vec::new();
+        let header = self.headers.parse(serialize_type, header, &mut strict)?;
+        if header.is_response() {
+            self.connection.complete(RemotingCommand::from_view(
+                &header,
+                serialize_type,
+                Bytes::copy_from_slice(body),
+            ));
+            return Ok(4 + length);
+        }
+        let request = Request {
+            header,
+            body,
+            serialize_type,
+            frame_len: 4 + length,
+            received: self.active.into_std(),
+        };
+        let answered_from = self.output.len();
+        self.service
+            .request(self.connection, local, request, &mut self.output);
+        if header.is_oneway() {
+            // A oneway request is never answered, whatever the handler wrote.
+            self.output.truncate(answered_from);
+        }
+        Ok(4 + length)
+    }
+}
+
+#[cfg(test)]
+mod tests;

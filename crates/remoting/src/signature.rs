@@ -1,0 +1,245 @@
+//! Signatures of requests, as Apache's ACL defines them (upstream `AclUtils`): HMAC-SHA1 with the user's secret over the
+//! values of all ext fields, sorted by name, and the body.
+//!
+//! No type here shows a secret, neither in logs nor in errors.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hmac::{Hmac, Mac as _};
+use serde::Deserialize;
+use sha1::Sha1;
+
+use protocol::{HeaderView, RawText, RemotingCommand};
+
+/// Field with the name of the user.
+pub const ACCESS_KEY: &str = "AccessKey";
+const SIGNATURE: &str = "Signature";
+const SECURITY_TOKEN: &str = "SecurityToken";
+/// Some clients sign this field of a query, others add it afterwards.
+const UNIQUE_KEY_QUERY: &[u8] = b"_UNIQUE_KEY_QUERY";
+
+/// A user's name and secret, with which a client signs its requests.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Credentials {
+    pub access_key: String,
+    pub secret_key: String,
+    #[serde(default)]
+    pub security_token: Option<String>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("access_key", &self.access_key)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Credentials {
+    /// Adds the user's name and the signature. The request must not change afterwards.
+    pub fn sign(&self, request: &mut RemotingCommand) {
+        let fields = &mut request.ext_fields;
+        fields.remove(SIGNATURE);
+        fields.insert(ACCESS_KEY.to_owned(), self.access_key.clone());
+        if let Some(token) = &self.security_token {
+            fields.insert(SECURITY_TOKEN.to_owned(), token.clone());
+        }
+        let mut mac = Secret::new(&self.secret_key).0;
+        for value in fields.values() {
+            mac.update(value.as_bytes());
+        }
+        mac.update(&request.body);
+        let signature = STANDARD.encode(mac.finalize().into_bytes());
+        fields.insert(SIGNATURE.to_owned(), signature);
+    }
+}
+
+/// A user's secret, prepared for checks.
+#[derive(Clone)]
+pub struct Secret(Hmac<Sha1>);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+impl Secret {
+    pub fn new(text: &str) -> Self {
+        // A key of any length is valid, so this never returns the default.
+        Self(Hmac::new_from_slice(text.as_bytes()).unwrap_or_else(|_| Hmac::new(&[0; 64].into())))
+    }
+}
+
+impl Secret {
+    /// The signature of the owner of this secret for a text, in Base64.
+    pub fn sign(&self, text: &str) -> String {
+        let mut mac = self.0.clone();
+        mac.update(text.as_bytes());
+        STANDARD.encode(mac.finalize().into_bytes())
+    }
+
+    /// Whether this is such a signature.
+    pub fn is_signature(&self, text: &str, signature: &[u8]) -> bool {
+        let signature = STANDARD.decode(signature);
+        signature.is_ok_and(|signature| self.has_signed(text.as_bytes(), &signature))
+    }
+
+    /// Whether the owner of this secret has signed this text.
+    pub fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+        let mut mac = self.0.clone();
+        mac.update(text);
+        mac.verify_slice(signature).is_ok()
+    }
+}
+
+/// The fields of a request that concern its signature.
+#[derive(Debug)]
+pub struct Signed<'a> {
+    /// Name and value of each field but the signature, sorted by name.
+    fields: Vec<(RawText<'a>, RawText<'a>)>,
+    access_key: Option<RawText<'a>>,
+    signature: Option<RawText<'a>>,
+    body: &'a [u8],
+}
+
+impl<'a> Signed<'a> {
+    pub fn read(header: &HeaderView<'a>, body: &'a [u8]) -> Self {
+        let mut signed = Self {
+            fields: Vec::with_capacity(20),
+            access_key: None,
+            signature: None,
+            body,
+        };
+        for (name, value) in header.ext() {
+            if name.eq_bytes(SIGNATURE.as_bytes()) {
+                signed.signature = Some(value);
+                continue;
+            }
+            if name.eq_bytes(ACCESS_KEY.as_bytes()) {
+                signed.access_key = Some(value);
+            }
+            signed.fields.push((name, value));
+        }
+        signed
+    }
+
+    /// The name of the user who has signed, if the request has one.
+    pub fn access_key(&self) -> Option<std::borrow::Cow<'a, str>> {
+        self.access_key.map(|key| key.to_cow())
+    }
+
+    /// The value of a field; the last one if there are several.
+    pub fn field(&self, name: &str) -> Option<RawText<'a>> {
+        let mut fields = self.fields.iter().rev();
+        let found = fields.find(|(key, _)| key.raw() == name.as_bytes())?;
+        Some(found.1)
+    }
+
+    /// Whether the owner of this secret has signed exactly this request.
+    pub fn is_by(&mut self, secret: &Secret) -> bool {
+        let Some(signature) = self.signature else {
+            return false;
+        };
+        let Ok(signature) = STANDARD.decode(signature.to_cow().trim()) else {
+            return false;
+        };
+        // No client escapes a name or sends one twice. Such a request has no valid signature.
+        self.fields.sort_by_key(|(name, _)| name.raw());
+        let odd = |(name, _): &(RawText<'_>, RawText<'_>)| name.eq_bytes(UNIQUE_KEY_QUERY);
+        self.matches(secret, &signature, true)
+            || self.fields.iter().any(odd) && self.matches(secret, &signature, false)
+    }
+
+    fn matches(&self, secret: &Secret, signature: &[u8], whole: bool) -> bool {
+        let mut content = Vec::with_capacity(1024);
+        for (name, value) in &self.fields {
+            if whole || !name.eq_bytes(UNIQUE_KEY_QUERY) {
+                value.append_to(&mut content);
+            }
+        }
+        let mut mac = secret.0.clone();
+        mac.update(&content);
+        mac.update(self.body);
+        // This takes the same time wherever the first difference is.
+        mac.verify_slice(signature).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use protocol::SerializeType;
+    use protocol::frame::split_frame;
+
+    fn credentials(secret: &str) -> Credentials {
+        Credentials {
+            access_key: "RocketMQ".to_owned(),
+            secret_key: secret.to_owned(),
+            security_token: None,
+        }
+    }
+
+    fn is_valid(frame: &[u8], secret: &str) -> bool {
+        let (kind, header, body) = split_frame(&frame[4..]).unwrap();
+        let header = HeaderView::parse(kind, header).unwrap();
+        let mut signed = Signed::read(&header, body);
+        assert_eq!(signed.access_key().as_deref(), Some("RocketMQ"));
+        signed.is_by(&Secret::new(secret))
+    }
+
+    #[test]
+    fn the_signature_is_that_of_the_original() {
+        let mut request = RemotingCommand::request(10)
+            .with_ext("topic", "T")
+            .with_ext("b", "2")
+            .with_body(&b"body"[..]);
+        credentials("12345678").sign(&mut request);
+        // printf 'RocketMQ2Tbody' | openssl dgst -sha1 -hmac 12345678 -binary | base64
+        assert_eq!(request.ext(SIGNATURE), Some("4HEvNpvyHyyX18moFMHtVTho0t8="));
+    }
+
+    #[test]
+    fn a_signature_covers_everything_but_nothing_else() {
+        for kind in [SerializeType::Json, SerializeType::RocketMq] {
+            let mut request = RemotingCommand::request(310)
+                .with_ext("i", "KEYS\u{1}ä\"\u{2}")
+                .with_ext("b", "topic")
+                .with_body(&b"body"[..]);
+            request.serialize_type = kind;
+            credentials("12345678").sign(&mut request);
+            assert!(is_valid(&request.to_frame(), "12345678"));
+            assert!(!is_valid(&request.to_frame(), "12345679"));
+            let mut other = request.clone();
+            other.body = (&b"bodY"[..]).into();
+            assert!(!is_valid(&other.to_frame(), "12345678"), "another body");
+            let other = request.clone().with_ext("b", "other");
+            assert!(!is_valid(&other.to_frame(), "12345678"), "another topic");
+            let other = request.clone().with_ext("z", "1");
+            assert!(!is_valid(&other.to_frame(), "12345678"), "a field more");
+            // This one is added by old clients after they have signed.
+            let other = request.clone().with_ext("_UNIQUE_KEY_QUERY", "true");
+            assert!(is_valid(&other.to_frame(), "12345678"));
+            for signature in ["", "x", "AAAA"] {
+                let other = request.clone().with_ext(SIGNATURE, signature);
+                assert!(!is_valid(&other.to_frame(), "12345678"), "{signature}");
+            }
+        }
+    }
+
+    #[test]
+    fn secrets_are_not_shown() {
+        let shown = format!(
+            "{:?} {:?}",
+            credentials("12345678"),
+            Secret::new("12345678")
+        );
+        assert!(
+            shown.contains("RocketMQ") && !shown.contains("1234"),
+            "{shown}"
+        );
+    }
+}

@@ -1,0 +1,411 @@
+use std::fs;
+use std::path::Path;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::connection::{Connection, Request};
+use crate::{ClientConfig, RemotingClient, ServerConfig, Service};
+use protocol::RemotingCommand;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Returns each body as it is.
+struct Echo;
+
+impl Service for Echo {
+    type Local = ();
+
+    fn request(&self, _: &Arc<Connection>, _: &mut (), request: Request<'_>, out: &mut BytesMut) {
+        let answer = RemotingCommand::response(0).with_body(request.body.to_vec());
+        answer.reply_to(&request).encode(out);
+    }
+}
+
+/// An authority, and the certificates that it signs.
+struct Authority {
+    certificate: rcgen::Certificate,
+    issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
+}
+
+impl Authority {
+    fn new(name: &str) -> Self {
+        let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let common = rcgen::DnType::CommonName;
+        params.distinguished_name.push(common, name);
+        let key = rcgen::KeyPair::generate().unwrap();
+        Self {
+            certificate: params.self_signed(&key).unwrap(),
+            issuer: rcgen::Issuer::new(params, key),
+        }
+    }
+
+    /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of the year.
+    fn sign(&self, folder: &Path, name: &str, expires: i32) {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(expires, 1, 1);
+        let made = params.signed_by(&key, &self.issuer).unwrap();
+        fs::write(folder.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        fs::write(folder.join(format!("{name}.pem")), made.pem()).unwrap();
+        fs::write(folder.join("ca.pem"), self.certificate.pem()).unwrap();
+    }
+}
+
+/// Settings as people write them. `@` stands for the folder.
+fn settings(folder: &Path, text: &str) -> Settings {
+    let path = folder.join("tls.properties");
+    fs::write(&path, text.replace('@', &folder.to_string_lossy())).unwrap();
+    Settings::read(Some(&path), &[]).unwrap().0
+}
+
+async fn serve(tls: &Arc<Tls>) -> (String, CancellationToken) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let config = ServerConfig {
+        tls: Some(Arc::clone(tls)),
+        ..ServerConfig::default()
+    };
+    let stop = CancellationToken::new();
+    tokio::spawn(crate::serve(listener, config, Arc::new(Echo), stop.clone()));
+    (address, stop)
+}
+
+fn client(tls: Option<Arc<Tls>>) -> RemotingClient {
+    RemotingClient::new(ClientConfig {
+        tls,
+        ..ClientConfig::default()
+    })
+}
+
+fn client_with(folder: &Path, text: &str) -> RemotingClient {
+    let text = format!("tls.enable=true\n{text}");
+    client(Some(Tls::of_client(settings(folder, &text)).unwrap()))
+}
+
+/// Whether a body of this size comes back.
+async fn echoes(client: &RemotingClient, address: &str, size: usize) -> bool {
+    let body = vec![7; size];
+    let request = RemotingCommand::request(10).with_body(body.clone());
+    let answer = client.invoke(address, request, PATIENCE).await;
+    answer.is_ok_and(|answer| answer.body == body)
+}
+
+#[tokio::test]
+async fn one_port_serves_both_kinds_without_any_setting() {
+    let folder = tempfile::tempdir().unwrap();
+    let tls = Tls::of_server(Settings::read(None, &[]).unwrap().0).unwrap();
+    let (address, stop) = serve(&tls).await;
+    let (plain, encrypted) = (client(None), client_with(folder.path(), ""));
+    for size in [0, 10, 3_000_000] {
+        assert!(echoes(&plain, &address, size).await, "{size}");
+        assert!(echoes(&encrypted, &address, size).await, "{size}");
+    }
+    assert_eq!((tls.failed(), tls.expires()), (0, None));
+    // The connections end with the server.
+    stop.cancel();
+    encrypted.shutdown().await;
+}
+
+#[tokio::test]
+async fn each_mode_refuses_what_it_does_not_serve() {
+    let folder = tempfile::tempdir().unwrap();
+    for (mode, plain, encrypted) in [
+        ("disabled", true, false),
+        ("permissive", true, true),
+        ("enforcing", false, true),
+    ] {
+        let settings = settings(folder.path(), &format!("tls.server.mode={mode}\n"));
+        let tls = Tls::of_server(settings).unwrap();
+        let (address, _stop) = serve(&tls).await;
+        assert_eq!(echoes(&client(None), &address, 9).await, plain, "{mode}");
+        let client = client_with(folder.path(), "");
+        assert_eq!(echoes(&client, &address, 9).await, encrypted, "{mode}");
+        assert_eq!(tls.failed(), u64::from(!(plain && encrypted)), "{mode}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_without_tls_is_told_that_it_needs_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let tls = Tls::of_server(settings(folder.path(), "tls.server.mode=enforcing\n")).unwrap();
+    let (address, _stop) = serve(&tls).await;
+    let client = client(None);
+    let answer = client.invoke(&address, RemotingCommand::request(10), PATIENCE);
+    let answer = answer.await.unwrap();
+    let remark = answer.remark.unwrap();
+    assert!(remark.contains("only connections with TLS"), "{remark}");
+}
+
+#[test]
+fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
+    let (mut named, start) = (Named::default(), Instant::now());
+    let address = |n: u32| IpAddr::from(n.to_be_bytes());
+    assert!(named.is_due(address(1), start));
+    assert!(!named.is_due(address(1), start + NAME_EVERY / 2));
+    assert!(named.is_due(address(2), start + NAME_EVERY / 2));
+    assert!(named.is_due(address(1), start + NAME_EVERY));
+    let later = start + 3 * NAME_EVERY;
+    let due = (0..1000).filter(|n| named.is_due(address(*n), later));
+    assert_eq!(due.count(), MAX_NAMED);
+}
+
+#[tokio::test]
+async fn both_sides_check_certificates() {
+    let folder = tempfile::tempdir().unwrap();
+    let (own, other) = (Authority::new("own"), folder.path().join("other"));
+    fs::create_dir(&other).unwrap();
+    Authority::new("other").sign(&other, "stranger", 2100);
+    own.sign(folder.path(), "late", 2020);
+    own.sign(folder.path(), "client", 2100);
+    own.sign(folder.path(), "server", 2100);
+    let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authClient=true\ntls.server.trustCertPath=@/ca.pem\n";
+    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    assert_eq!(tls.expires(), Some(4_102_444_800));
+    let (address, _stop) = serve(&tls).await;
+    let checks = "tls.client.authServer=true\ntls.client.trustCertPath=@/ca.pem\n";
+    for (welcome, text) in [
+        (
+            true,
+            "tls.client.certPath=@/client.pem\ntls.client.keyPath=@/client.key\n",
+        ),
+        (false, ""),
+        (
+            false,
+            "tls.client.certPath=@/late.pem\ntls.client.keyPath=@/late.key\n",
+        ),
+        (
+            false,
+            "tls.client.certPath=@/other/stranger.pem\ntls.client.keyPath=@/other/stranger.key\n",
+        ),
+    ] {
+        let client = client_with(folder.path(), &format!("{checks}{text}"));
+        assert_eq!(echoes(&client, &address, 9).await, welcome, "{text}");
+    }
+    // A server that the client's authority has not signed.
+    let text = "tls.client.certPath=@/client.pem\ntls.client.keyPath=@/client.key\ntls.client.authServer=true\ntls.client.trustCertPath=@/other/ca.pem\n";
+    assert!(!echoes(&client_with(folder.path(), text), &address, 9).await);
+}
+
+#[tokio::test]
+async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let own = Authority::new("own");
+    own.sign(folder.path(), "server", 2100);
+    own.sign(folder.path(), "slave", 2100);
+    let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authPeers=true\ntls.server.trustCertPath=@/ca.pem\n";
+    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    let (address, _stop) = serve(&tls).await;
+    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&client(None), &address, 9).await);
+
+    let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+    let slave = Tls::of_pem(&Pem {
+        certificate: read("slave.pem"),
+        key: read("slave.key"),
+        trust: Some(read("ca.pem")),
+    });
+    assert_eq!(expires(&read("slave.pem")), Some(4_102_444_800));
+    let stranger = Tls::of_client(settings(folder.path(), "tls.enable=true\n"));
+    let stranger = stranger.unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    for (side, welcome) in [
+        (slave.unwrap(), true),
+        (stranger, false),
+        (Tls::disabled(), false),
+    ] {
+        let connect = async {
+            let stream = TcpStream::connect(&address).await.unwrap();
+            let mut stream = side.connect(&address, stream).await.ok()?;
+            stream.write_all(b"x").await.ok()?;
+            Some(stream)
+        };
+        let accept = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            tls.accept_peer_or_tell(stream).await.is_ok()
+        };
+        let (_connection, accepted) = tokio::join!(connect, accept);
+        assert_eq!(accepted, welcome);
+
+        // A port for clients knows who is a server.
+        let connect = async {
+            let stream = TcpStream::connect(&address).await.unwrap();
+            let mut stream = side.connect(&address, stream).await.unwrap();
+            stream.write_all(b"x").await.unwrap();
+            stream
+        };
+        let accept = async {
+            tls.accept_or_tell(listener.accept().await.unwrap().0)
+                .await
+                .unwrap()
+        };
+        let (_connection, accepted) = tokio::join!(connect, accept);
+        assert_eq!(accepted.is_certified(), welcome);
+    }
+}
+
+#[tokio::test]
+async fn new_certificates_are_used_while_connections_live() {
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new("own");
+    authority.sign(folder.path(), "server", 2100);
+    let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\n";
+    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    let (address, _stop) = serve(&tls).await;
+    let before = client_with(folder.path(), "");
+    assert!(echoes(&before, &address, 9).await);
+    let connection = before.connection(&address).await.unwrap().id();
+    assert!(!tls.refresh().unwrap(), "nothing has changed");
+
+    // Only half of the new pair is there.
+    let key = fs::read(folder.path().join("server.key")).unwrap();
+    authority.sign(folder.path(), "server", 2090);
+    let new_key = fs::read(folder.path().join("server.key")).unwrap();
+    fs::write(folder.path().join("server.key"), key).unwrap();
+    let error = tls.refresh().unwrap_err().to_string();
+    assert!(
+        error.contains("does not belong to the certificate"),
+        "{error}"
+    );
+    assert_eq!(tls.expires(), Some(4_102_444_800), "the old one is in use");
+    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+
+    let new = fs::read(folder.path().join("server.pem")).unwrap();
+    authority.sign(folder.path(), "server", 2020);
+    let error = tls.refresh().unwrap_err().to_string();
+    assert!(error.contains("has expired"), "{error}");
+    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+
+    fs::write(folder.path().join("server.pem"), new).unwrap();
+    fs::write(folder.path().join("server.key"), new_key).unwrap();
+    assert!(tls.refresh().unwrap());
+    assert_eq!(tls.expires(), Some(3_786_912_000));
+    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&before, &address, 9).await);
+    assert_eq!(before.connection(&address).await.unwrap().id(), connection);
+}
+
+#[test]
+fn files_that_cannot_be_used_are_refused_with_a_remedy() {
+    let folder = tempfile::tempdir().unwrap();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls");
+    for name in ["server.pem", "encrypted.key", "plain.key"] {
+        fs::copy(fixtures.join(name), folder.path().join(name)).unwrap();
+    }
+    let load = |text: &str| {
+        let loaded = Tls::of_server(settings(folder.path(), text));
+        loaded.map_or_else(|error| error.to_string(), |_| String::new())
+    };
+    let files = "tls.server.certPath=@/server.pem\ntls.server.keyPath=";
+    let error = load(&format!(
+        "{files}@/encrypted.key\ntls.server.keyPassword=123456\n"
+    ));
+    assert!(error.contains("openssl pkcs8 -provider legacy"), "{error}");
+    assert!(!error.contains("123456"), "{error}");
+    // The certificate of upstream's guide has version 1.
+    assert_eq!(load(&format!("{files}@/plain.key\n")), "");
+    for (text, expected) in [
+        (
+            "tls.server.certPath=@/server.pem\n",
+            "tls.server.keyPath is not set",
+        ),
+        (
+            "tls.test.mode.enable=false\n",
+            "tls.server.certPath is not set",
+        ),
+        (
+            "tls.server.authClient=true\n",
+            "tls.server.trustCertPath is not set",
+        ),
+        (
+            "tls.server.certPath=@/plain.key\ntls.server.keyPath=@/plain.key\n",
+            "expected a certificate",
+        ),
+        (
+            "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.pem\n",
+            "expected a private key",
+        ),
+        (
+            "tls.server.certPath=@/none.pem\ntls.server.keyPath=@/plain.key\n",
+            "cannot read",
+        ),
+    ] {
+        let error = load(text);
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_broken_handshake_ends_its_connection() {
+    let tls = Tls::of_server(Settings::read(None, &[]).unwrap().0).unwrap();
+    let (address, _stop) = serve(&tls).await;
+    let mut stream = TcpStream::connect(&address).await.unwrap();
+    // A record of TLS with an unknown message in it.
+    stream
+        .write_all(&[HANDSHAKE, 3, 1, 0, 4, 99, 0, 0, 0])
+        .await
+        .unwrap();
+    let mut rest = Vec::new();
+    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+    let _ = read.expect("the connection stays open");
+    assert!(echoes(&client(None), &address, 9).await);
+}
+
+#[tokio::test]
+async fn only_permitted_versions_and_cipher_suites_are_used() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = |text| Tls::of_server(settings(directory.path(), text));
+    for (permitted, other) in [
+        ("tls.protocols=TLSv1.3", "tls.protocols=TLSv1.2"),
+        ("tls.protocols=TLSv1.1, TLSv1.2", "tls.protocols=TLSv1.3"),
+        (
+            "tls.ciphers=TLS_AES_256_GCM_SHA384",
+            "tls.ciphers=TLS_AES_128_GCM_SHA256",
+        ),
+    ] {
+        let (address, _stop) = serve(&server(permitted).unwrap()).await;
+        for (text, is_served) in [("", true), (permitted, true), (other, false)] {
+            let client = client_with(directory.path(), text);
+            assert_eq!(
+                echoes(&client, &address, 9).await,
+                is_served,
+                "{permitted}, {text}"
+            );
+        }
+    }
+    assert!(matches!(
+        server("tls.protocols=TLSv1.1"),
+        Err(Error::NoCipherSuite(_))
+    ));
+}
+
+#[test]
+fn servers_verify_each_other_only_if_both_directions_are_checked() {
+    let directory = tempfile::tempdir().unwrap();
+    Authority::new("ca").sign(directory.path(), "server", 2099);
+    for (checks, is_mutual) in [
+        ("tls.server.authPeers=true", false),
+        (
+            "tls.client.authServer=true\ntls.server.authClient=true",
+            false,
+        ),
+        (
+            "tls.client.authServer=true\ntls.server.authClient=true\ntls.server.mode=enforcing",
+            true,
+        ),
+        (
+            "tls.client.authServer=true\ntls.server.authPeers=true",
+            true,
+        ),
+    ] {
+        let text = format!(
+            "tls.enable=true\ntls.server.trustCertPath=@/ca.pem\ntls.client.trustCertPath=@/ca.pem\n{checks}"
+        );
+        let tls = Tls::of_server(settings(directory.path(), &text)).unwrap();
+        assert_eq!(tls.is_mutual(), is_mutual, "{checks}");
+    }
+}

@@ -1,0 +1,769 @@
+//! The command `bench compare`: runs Apache RocketMQ ("the original") and our broker in turns (A B A B …) with the same
+//! load, and prints the medians of the paired ratios. Some rows measure only our broker and have absolute bars.
+
+use std::cell::RefCell;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+
+use bench::load::{self, Load, Report};
+
+use super::cost::{self, CheckArgs};
+use super::failover;
+use super::rows;
+use super::servers::{self, Mode, Servers, Side};
+
+#[derive(Args, Debug)]
+pub(crate) struct CompareArgs {
+    /// What to measure; `all` measures every row.
+    #[arg(
+        long,
+        value_enum,
+        default_value = "send,start,memory",
+        value_delimiter = ','
+    )]
+    rows: Vec<Row>,
+    /// Pairs of runs for each load.
+    #[arg(long, default_value_t = 5)]
+    pub(super) pairs: usize,
+    /// Seconds of each run.
+    #[arg(long, default_value_t = 5.0)]
+    pub(super) duration: f64,
+    /// Most seconds of load on the original before a measurement. Its speed grows until the JIT has compiled the
+    /// important code.
+    #[arg(long, default_value_t = 180.0)]
+    pub(super) warmup: f64,
+    /// Loads of the row `send`: connections × requests in flight, separated by commas.
+    #[arg(long, default_value = "16x1,64x1,16x32", value_delimiter = ',')]
+    pub(super) loads: Vec<String>,
+    /// Number of messages of the row `backlog`, 100 B each; each needs 300 bytes on disk. Also the number of messages of 1 KiB
+    /// that are popped in the rows `grpc` and `pop`.
+    #[arg(long, default_value_t = 1_000_000)]
+    pub(super) backlog: u64,
+    /// In the row `first-second`, the first second is compared with this many seconds after it.
+    #[arg(long, default_value_t = 60.0)]
+    pub(super) minute: f64,
+    /// Number of kills and of leadership transfers in the row `failover`.
+    #[arg(long, default_value_t = 20)]
+    pub(super) kills: usize,
+    /// A folder on a slow device, for the row `throttled`.
+    #[arg(long)]
+    pub(super) throttled_dir: Option<PathBuf>,
+    /// Write the results into this Markdown file, between the marks of each row.
+    #[arg(long)]
+    write: Option<PathBuf>,
+    /// Folder for the servers' stores (15 GB at most by default). Default: a temporary folder.
+    #[arg(long)]
+    work_dir: Option<PathBuf>,
+}
+
+/// One block of results. Its name is also in the marks of the Markdown file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Row {
+    /// Sends with ASYNC_FLUSH, a new one for each answer: TPS, broker CPU per message, p50, p99.
+    Send,
+    /// 5,000 sends a second, independent of the answers: p50, p99.
+    Open,
+    /// TPS with SYNC_FLUSH at 1x1, 16x1, 64x1.
+    SyncFlush,
+    /// Transactions: CPU per committed message, and messages per second.
+    Transactions,
+    /// CPU per message of pulls with 32 messages from memory.
+    Pull,
+    /// One consumer with an SQL92 expression that one in a thousand messages matches.
+    Filter,
+    /// Delayed messages: a million that wait, and a hundred thousand that are due at once.
+    Timers,
+    /// Memory, idle and with 100 connections.
+    Memory,
+    /// Sends that are signed, with the accounts of `plain_acl.yml`.
+    Signed,
+    /// Sends over TLS 1.3; the original encrypts with OpenSSL.
+    Tls,
+    /// Start, reload and memory with 10,000 users that have 100,000 permissions, for both kinds of access control.
+    Access,
+    /// Pages of the console in front of 50 brokers with 5,000 topics, its memory, and what it costs the brokers.
+    Console,
+    /// From the start of the process to the registration, with an empty store; `rocketctl up` until ready.
+    Start,
+    /// From kill -9 to the next registration, with a million messages and with ten thousand queues.
+    Restart,
+    /// CPU per message if messages go to 4 or to 10,000 queues in turns.
+    Queues,
+    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.3.3 in one process: sends, and receives of 32
+    /// with their acknowledgements.
+    Grpc,
+    /// The same for messages that are popped through remoting.
+    Pop,
+    /// A million popped messages that are not acknowledged; an idle broker with a port for gRPC.
+    Leases,
+    /// How much slower sends get while a consumer reads a backlog from its beginning.
+    Backlog,
+    /// Latency of sends under ASYNC_FLUSH while every fdatasync takes 200 ms (strace).
+    Stall,
+    /// The same on a slow device (--throttled-dir).
+    Throttled,
+    /// TPS of the first second after a start, compared with the time after it.
+    FirstSecond,
+    /// User instructions, system calls and thread switches per message (valgrind, strace).
+    Cost,
+    /// SYNC_MASTER with a slave, compared with the original's, and with our own ASYNC_MASTER.
+    SyncMaster,
+    /// A dledger group of three.
+    Dledger,
+    /// How long a dledger group accepts no sends after its leader is killed, and during a leadership transfer
+    /// (`--kills` of each).
+    Failover,
+    All,
+}
+
+const ALL: [Row; 26] = [
+    Row::Send,
+    Row::Open,
+    Row::Transactions,
+    Row::SyncFlush,
+    Row::Pull,
+    Row::Filter,
+    Row::Timers,
+    Row::Grpc,
+    Row::Pop,
+    Row::Leases,
+    Row::Memory,
+    Row::Signed,
+    Row::Tls,
+    Row::Access,
+    Row::Console,
+    Row::Start,
+    Row::Restart,
+    Row::Queues,
+    Row::Backlog,
+    Row::Stall,
+    Row::Throttled,
+    Row::FirstSecond,
+    Row::Cost,
+    Row::SyncMaster,
+    Row::Dledger,
+    Row::Failover,
+];
+
+/// Seconds at the beginning of each run that are not measured.
+const SHORT_WARMUP: f64 = 1.0;
+
+/// Seconds of each run while the original warms up.
+const WARMING_RUN: f64 = 3.0;
+/// This many consecutive runs are compared with the same number before them.
+const WARM_RUNS: usize = 4;
+/// The original counts as warm when it got faster by less than this share.
+const STILL: f64 = 0.02;
+
+/// The part of the disk that must be free to compare brokers: that of the original deletes files above 75 %.
+const LEAST_FREE: f64 = 0.25;
+/// The same to count what our broker does, which refuses sends above 90 %.
+const LEAST_FREE_FOR_CHECK: f64 = 0.12;
+
+/// Settings and folders of a run.
+pub(super) struct Bench<'a> {
+    pub(super) args: &'a CompareArgs,
+    pub(super) dir: PathBuf,
+    /// The part of the disk that must be free.
+    least_free: f64,
+    cache: PathBuf,
+    /// How long the original was warmed up for each load; this is printed with the table.
+    warmed: RefCell<Vec<String>>,
+}
+
+/// A line of the result table.
+#[derive(Debug)]
+pub(super) struct Line {
+    pub(super) what: String,
+    pub(super) original: String,
+    pub(super) ours: String,
+    pub(super) better: String,
+    pub(super) range: String,
+    pub(super) bar: String,
+    pub(super) met: Option<bool>,
+}
+
+impl Line {
+    /// An absolute result of our broker that must not be above `bar`.
+    pub(super) fn at_most(what: impl Into<String>, ours: f64, unit: &str, bar: f64) -> Self {
+        Line {
+            what: what.into(),
+            original: "–".into(),
+            ours: format!("{} {unit}", figure(ours)),
+            better: "–".into(),
+            range: String::new(),
+            bar: format!("≤ {bar} {unit}"),
+            met: Some(ours <= bar),
+        }
+    }
+
+    /// The same without a bar.
+    pub(super) fn reported(what: impl Into<String>, ours: f64, unit: &str) -> Self {
+        Line {
+            bar: "–".into(),
+            met: None,
+            ..Self::at_most(what, ours, unit, f64::MAX)
+        }
+    }
+
+    pub(super) fn original(self, value: f64, unit: &str, better: f64) -> Self {
+        Line {
+            original: format!("{} {unit}", figure(value)),
+            better: format!("{better:.2}×"),
+            ..self
+        }
+    }
+}
+
+/// Three significant digits, with thousands separators.
+fn figure(value: f64) -> String {
+    match value.abs() {
+        v if v >= 1000.0 => {
+            let digits = format!("{value:.0}");
+            let mut out = String::new();
+            for (n, digit) in digits.chars().enumerate() {
+                if n > 0 && digit.is_ascii_digit() && (digits.len() - n) % 3 == 0 {
+                    out.push(',');
+                }
+                out.push(digit);
+            }
+            out
+        }
+        v if v >= 100.0 => format!("{value:.0}"),
+        v if v >= 10.0 => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    }
+}
+
+/// A measured value of a pair of runs.
+pub(super) struct Measure {
+    what: &'static str,
+    unit: &'static str,
+    value: fn(&Report) -> f64,
+    more_is_better: bool,
+    /// The least ratio.
+    bar: Option<f64>,
+}
+
+impl Measure {
+    pub(super) fn tps(bar: f64) -> Self {
+        Measure {
+            what: "TPS",
+            unit: "/s",
+            value: |r| r.messages_per_second,
+            more_is_better: true,
+            bar: Some(bar),
+        }
+    }
+
+    pub(super) fn cpu(bar: f64) -> Self {
+        Measure {
+            what: "broker CPU per message",
+            unit: "µs",
+            value: |r| r.broker_cpu_us_per_message.unwrap_or(f64::NAN),
+            more_is_better: false,
+            bar: Some(bar),
+        }
+    }
+
+    pub(super) fn p50() -> Self {
+        Measure {
+            what: "p50",
+            unit: "ms",
+            value: |r| r.p50_ms,
+            more_is_better: false,
+            bar: None,
+        }
+    }
+
+    pub(super) fn p99(bar: Option<f64>) -> Self {
+        Measure {
+            what: "p99",
+            value: |r| r.p99_ms,
+            bar,
+            ..Self::p50()
+        }
+    }
+}
+
+pub(super) fn run(args: &CompareArgs) -> Result<()> {
+    ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
+    ensure!((1..=1_000).contains(&args.kills), "--kills: 1 to 1,000");
+    let rows: Vec<Row> = match args.rows.contains(&Row::All) {
+        true => ALL.to_vec(),
+        false => args.rows.clone(),
+    };
+    if let Some(file) = &args.write {
+        let text =
+            fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
+        for row in &rows {
+            find_marks(&text, &name_of(*row))
+                .with_context(|| format!("{} has no place for the row", file.display()))?;
+        }
+    }
+    let name = format!("bench-compare-{}", std::process::id());
+    let bench = Bench {
+        args,
+        dir: args
+            .work_dir
+            .clone()
+            .unwrap_or_else(std::env::temp_dir)
+            .join(name),
+        least_free: LEAST_FREE,
+        cache: cache_dir()?,
+        warmed: RefCell::default(),
+    };
+    let mut failed = Vec::new();
+    for row in rows {
+        eprintln!("row {} …", name_of(row));
+        fs::create_dir_all(&bench.dir)?;
+        let lines = bench.row(row);
+        let _ = fs::remove_dir_all(&bench.dir);
+        match lines {
+            Ok(lines) => {
+                let text = bench.render(row, &lines);
+                print!("\n{text}");
+                if let Some(file) = &args.write {
+                    write_between_marks(file, &name_of(row), &text)?;
+                }
+            }
+            // If one row cannot be measured on this machine, the others still are.
+            Err(error) => {
+                eprintln!("row {}: {error:#}", name_of(row));
+                failed.push(name_of(row));
+            }
+        }
+    }
+    ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
+    Ok(())
+}
+
+/// Runs a measurement of our broker alone, in a folder of its own.
+pub(super) fn for_check<T>(
+    args: &CheckArgs,
+    measure: impl FnOnce(&Bench<'_>) -> Result<T>,
+) -> Result<T> {
+    let name = format!("bench-check-{}", std::process::id());
+    let args = CompareArgs {
+        rows: Vec::new(),
+        pairs: 1,
+        duration: 1.0,
+        warmup: 1.0,
+        loads: Vec::new(),
+        backlog: 0,
+        minute: 1.0,
+        kills: 0,
+        throttled_dir: None,
+        write: None,
+        work_dir: args.work_dir.clone(),
+    };
+    let bench = Bench {
+        dir: args
+            .work_dir
+            .clone()
+            .unwrap_or_else(std::env::temp_dir)
+            .join(name),
+        args: &args,
+        least_free: LEAST_FREE_FOR_CHECK,
+        cache: PathBuf::new(),
+        warmed: RefCell::default(),
+    };
+    fs::create_dir_all(&bench.dir)?;
+    let measured = measure(&bench);
+    let _ = fs::remove_dir_all(&bench.dir);
+    measured
+}
+
+fn cache_dir() -> Result<PathBuf> {
+    Ok(std::env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .or_else(|| std::env::var_os("HOME").map(|h| PathBuf::from(h).join(".cache")))
+        .context("neither XDG_CACHE_HOME nor HOME is set")?
+        .join("rocketcluster"))
+}
+
+fn name_of(row: Row) -> String {
+    row.to_possible_value()
+        .map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
+impl Bench<'_> {
+    fn row(&self, row: Row) -> Result<Vec<Line>> {
+        match row {
+            Row::Send => rows::send(self),
+            Row::Open => rows::open(self),
+            Row::Transactions => rows::transactions(self),
+            Row::SyncFlush => rows::sync_flush(self),
+            Row::Pull => rows::pull(self),
+            Row::Filter => rows::filter(self),
+            Row::Timers => rows::timers(self),
+            Row::Grpc => rows::grpc(self),
+            Row::Pop => rows::pop(self),
+            Row::Leases => rows::leases(self),
+            Row::Memory => rows::memory(self),
+            Row::Signed => rows::signed(self),
+            Row::Tls => rows::tls(self),
+            Row::Access => rows::access(self),
+            Row::Console => super::console::measure(self),
+            Row::Start => rows::start(self),
+            Row::Restart => rows::restart(self),
+            Row::Queues => rows::queues(self),
+            Row::Backlog => rows::backlog(self),
+            Row::Stall => rows::stall(self),
+            Row::Throttled => rows::throttled(self),
+            Row::FirstSecond => rows::first_second(self),
+            Row::Cost => cost::measure(self),
+            Row::SyncMaster => rows::sync_master(self),
+            Row::Dledger => rows::dledger(self),
+            Row::Failover => failover::measure(self),
+            Row::All => bail!("`all` is not a row"),
+        }
+    }
+
+    pub(super) fn start(&self, side: Side, mode: Mode, extra: &str) -> Result<Servers> {
+        self.check_space()?;
+        let dir = self.dir.join(match side {
+            Side::Original => "original",
+            Side::Baseline => "baseline",
+            Side::Ours => "ours",
+        });
+        servers::start(side, mode, &dir, &self.cache, extra)
+    }
+
+    /// Starts only our servers, with the broker under another program such as strace.
+    pub(super) fn start_under(&self, wrap: &[String], extra: &str) -> Result<Servers> {
+        self.check_space()?;
+        let dir = self.dir.join("ours");
+        servers::start_under(wrap, Side::Ours, Mode::Alone, &dir, &self.cache, extra)
+    }
+
+    /// Starts only our servers, in another folder.
+    pub(super) fn start_in(&self, dir: &Path, extra: &str) -> Result<Servers> {
+        servers::start(Side::Ours, Mode::Alone, dir, &self.cache, extra)
+    }
+
+    /// Brokers refuse sends on a disk that is nearly full, which would falsify the result.
+    fn check_space(&self) -> Result<()> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        let free = disk.f_bavail as f64 / (disk.f_blocks - disk.f_bfree + disk.f_bavail) as f64;
+        ensure!(
+            free > self.least_free,
+            "{}: only {:.0} % of the disk is free, and {:.0} % are needed; see --work-dir",
+            self.dir.display(),
+            free * 100.0,
+            self.least_free * 100.0
+        );
+        Ok(())
+    }
+
+    /// Runs the same load on both sides in turns. `load` returns the load for a side. A side is paused while the other
+    /// is measured.
+    pub(super) fn pairs(
+        &self,
+        label: &str,
+        [original, ours]: [&Servers; 2],
+        load: &dyn Fn(&Servers) -> Load,
+        measures: &[Measure],
+    ) -> Result<Vec<Line>> {
+        self.prepared_pairs(label, [original, ours], &|_| Ok(()), load, measures)
+    }
+
+    /// The same. `prepare` is called before each load.
+    pub(super) fn prepared_pairs(
+        &self,
+        label: &str,
+        [original, ours]: [&Servers; 2],
+        prepare: &dyn Fn(&Servers) -> Result<()>,
+        load: &dyn Fn(&Servers) -> Load,
+        measures: &[Measure],
+    ) -> Result<Vec<Line>> {
+        let measure = |servers: &Servers, seconds: f64, warmup: f64| -> Result<Report> {
+            // Writes back what the last run left in the page cache, so that this run need not.
+            rustix::fs::sync();
+            servers.freeze(false)?;
+            prepare(servers)?;
+            let report = load::run(&Load {
+                warmup: Duration::from_secs_f64(warmup),
+                duration: Duration::from_secs_f64(seconds),
+                ..load(servers)
+            });
+            servers.freeze(true)?;
+            report
+        };
+        original.freeze(true)?;
+        ours.freeze(true)?;
+        if original.side == Side::Original {
+            let warmed = self.warm(|| measure(original, WARMING_RUN, 0.0))?;
+            eprintln!("{label}: {warmed}");
+            self.warmed.borrow_mut().push(format!("{label} {warmed}"));
+        } else {
+            measure(original, SHORT_WARMUP, 0.0)?;
+        }
+        measure(ours, SHORT_WARMUP, 0.0)?;
+        let mut pairs = Vec::new();
+        for n in 1..=self.args.pairs {
+            let a = measure(original, self.args.duration, SHORT_WARMUP)?;
+            let b = measure(ours, self.args.duration, SHORT_WARMUP)?;
+            eprintln!("{label} pair {n}: {}", said(&a, &b));
+            ensure!(
+                b.failures == 0,
+                "ours refused {} messages: {:?}",
+                b.failures,
+                b.first_failure
+            );
+            pairs.push((a, b));
+        }
+        original.freeze(false)?;
+        ours.freeze(false)?;
+        Ok(measures.iter().map(|m| m.line(label, &pairs)).collect())
+    }
+
+    /// Puts load on the original until it gets no faster, and returns a text with the time that this took.
+    fn warm(&self, run: impl Fn() -> Result<Report>) -> Result<String> {
+        let mut costs = Vec::new();
+        loop {
+            // The CPU time per message is a better measure than the throughput, because other programs use the machine,
+            // too.
+            let report = run()?;
+            costs.push(report.broker_cpu_us_per_message.context("no CPU time")?);
+            let seconds = costs.len() as f64 * WARMING_RUN;
+            if stands_still(&costs) {
+                return Ok(format!("warm after {seconds:.0} s"));
+            }
+            if seconds >= self.args.warmup {
+                return Ok(format!("still getting faster after {seconds:.0} s"));
+            }
+            self.check_space()?;
+        }
+    }
+
+    fn render(&self, row: Row, lines: &[Line]) -> String {
+        let args = self.args;
+        let mut t = String::new();
+        let _ = writeln!(
+            t,
+            "{}, {} cores, Linux {}, {}: `bench compare --rows {} --pairs {} --duration {} --warmup {}`\n",
+            jiff::Timestamp::now().strftime("%Y-%m-%d"),
+            std::thread::available_parallelism().map_or(0, usize::from),
+            fs::read_to_string("/proc/sys/kernel/osrelease")
+                .unwrap_or_default()
+                .trim(),
+            cpu_model(),
+            name_of(row),
+            args.pairs,
+            args.duration,
+            args.warmup,
+        );
+        let warmed = self.warmed.take();
+        if !warmed.is_empty() {
+            let _ = writeln!(t, "The original: {}.\n", warmed.join("; "));
+        }
+        let _ = writeln!(
+            t,
+            "| | {} | ours | better by | range | bar | met |\n|---|---|---|---|---|---|---|",
+            if lines.iter().any(|line| line.original != "–") {
+                "compared with"
+            } else {
+                "–"
+            }
+        );
+        for line in lines {
+            let _ = writeln!(
+                t,
+                "| {} | {} | {} | {} | {} | {} | {} |",
+                line.what,
+                line.original,
+                line.ours,
+                line.better,
+                line.range,
+                line.bar,
+                match line.met {
+                    Some(true) => "yes",
+                    Some(false) => "**no**",
+                    None => "–",
+                }
+            );
+        }
+        t
+    }
+}
+
+fn cpu_model() -> String {
+    fs::read_to_string("/proc/cpuinfo")
+        .unwrap_or_default()
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": "))
+        .map_or_else(
+            || "CPU unknown".to_owned(),
+            |(_, name)| name.trim().to_owned(),
+        )
+}
+
+fn said(a: &Report, b: &Report) -> String {
+    let cpu = |r: &Report| r.broker_cpu_us_per_message.unwrap_or(f64::NAN);
+    let mut text = format!(
+        "{:.0}/s and {:.0}/s; {:.1} and {:.1} µs; p99 {:.2} and {:.2} ms",
+        a.messages_per_second,
+        b.messages_per_second,
+        cpu(a),
+        cpu(b),
+        a.p99_ms,
+        b.p99_ms,
+    );
+    if a.failures + b.failures > 0 {
+        let _ = write!(text, "; failures {} and {}", a.failures, b.failures);
+    }
+    if b.void {
+        let _ = write!(
+            text,
+            "; the generator used {:.2} cores against ours: ours is at least this fast",
+            b.client_cores
+        );
+    }
+    text
+}
+
+impl Measure {
+    fn line(&self, label: &str, pairs: &[(Report, Report)]) -> Line {
+        let better: Vec<f64> = pairs
+            .iter()
+            .map(|(a, b)| {
+                let (a, b) = ((self.value)(a), (self.value)(b));
+                if self.more_is_better { b / a } else { a / b }
+            })
+            .collect();
+        let middle = median(better.iter().copied());
+        let (low, high) = better
+            .iter()
+            .fold((f64::MAX, f64::MIN), |(l, h), &x| (l.min(x), h.max(x)));
+        let side = |f: &dyn Fn(&(Report, Report)) -> f64| {
+            format!("{} {}", figure(median(pairs.iter().map(f))), self.unit)
+        };
+        Line {
+            what: format!("{label} {}", self.what),
+            original: side(&|p| (self.value)(&p.0)),
+            ours: side(&|p| (self.value)(&p.1)),
+            better: format!("{middle:.2}×"),
+            range: format!("{low:.2}–{high:.2}×"),
+            bar: self.bar.map_or("–".into(), |bar| format!("≥ {bar}×")),
+            met: self.bar.map(|bar| middle >= bar),
+        }
+    }
+}
+
+/// Whether the last runs needed as much CPU time as those before them.
+fn stands_still(costs: &[f64]) -> bool {
+    let Some((before, last)) = costs
+        .last_chunk::<{ 2 * WARM_RUNS }>()
+        .map(|runs| runs.split_at(WARM_RUNS))
+    else {
+        return false;
+    };
+    let [before, last] = [before, last].map(|runs| median(runs.iter().copied()));
+    last >= before * (1.0 - STILL)
+}
+
+/// Parses `16x32`: connections, and requests in flight on each.
+pub(super) fn shape(text: &str) -> Result<(usize, usize)> {
+    text.split_once(['x', '×'])
+        .and_then(|(c, w)| Some((c.parse().ok()?, w.parse().ok()?)))
+        .with_context(|| format!("--loads {text}: expected CONNECTIONSxWINDOW, as 16x32"))
+}
+
+pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut v: Vec<f64> = values.collect();
+    v.sort_by(f64::total_cmp);
+    match v.len() {
+        0 => f64::NAN,
+        n if n % 2 == 1 => v[n / 2],
+        n => (v[n / 2 - 1] + v[n / 2]) / 2.0,
+    }
+}
+
+/// The range between the marks of a row.
+fn find_marks(text: &str, row: &str) -> Result<std::ops::Range<usize>> {
+    let (begin, end) = (
+        format!("<!-- bench {row}: begin -->\n"),
+        format!("<!-- bench {row}: end -->"),
+    );
+    let from = text
+        .find(&begin)
+        .with_context(|| format!("no mark {}", begin.trim()))?
+        + begin.len();
+    let length = text[from..]
+        .find(&end)
+        .with_context(|| format!("no mark {end} behind {}", begin.trim()))?;
+    Ok(from..from + length)
+}
+
+fn write_between_marks(file: &Path, row: &str, text: &str) -> Result<()> {
+    let mut old =
+        fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
+    old.replace_range(find_marks(&old, row)?, text);
+    fs::write(file, old)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_is_the_middle() {
+        assert_eq!(median([3.0, 1.0, 2.0].into_iter()), 2.0);
+        assert_eq!(median([4.0, 1.0].into_iter()), 2.5);
+    }
+
+    #[test]
+    fn the_original_is_warm_when_it_gets_no_faster() {
+        let warming = [90.0, 60.0, 40.0, 30.0, 25.0, 22.0, 21.0, 20.0];
+        let warm = [20.0, 21.0, 20.0, 19.8, 20.1, 20.0, 19.9, 20.2];
+        assert!(!stands_still(&warm[1..]));
+        assert!(!stands_still(&warming));
+        assert!(!stands_still(&[warming, warm].concat()[..12]));
+        assert!(stands_still(&[warming, warm].concat()));
+    }
+
+    #[test]
+    fn figures_have_three_digits_or_their_thousands_apart() {
+        for (value, text) in [
+            (0.123, "0.12"),
+            (12.34, "12.3"),
+            (123.4, "123"),
+            (1234.0, "1,234"),
+            (1_234_567.0, "1,234,567"),
+            (123_456.0, "123,456"),
+        ] {
+            assert_eq!(figure(value), text);
+        }
+    }
+
+    #[test]
+    fn only_what_lies_between_the_marks_of_a_row_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("p.md");
+        let with = |text: &str| {
+            format!(
+                "before\n<!-- bench send: begin -->\n{text}<!-- bench send: end -->\n<!-- bench open: begin -->\nkept\n<!-- bench open: end -->\n"
+            )
+        };
+        fs::write(&file, with("old\n")).unwrap();
+        write_between_marks(&file, "send", "new\n").unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), with("new\n"));
+        assert!(write_between_marks(&file, "pull", "new\n").is_err());
+    }
+
+    #[test]
+    fn every_row_has_its_place_in_the_documentation() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/performance.md");
+        let text = fs::read_to_string(file).unwrap();
+        for row in ALL {
+            find_marks(&text, &name_of(row)).unwrap();
+        }
+    }
+}

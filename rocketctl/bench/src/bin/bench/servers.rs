@@ -1,0 +1,741 @@
+//! Starts the servers of a comparison: the original from Maven Central, or ours. There can be a single broker, a master
+//! with a slave, or a dledger group.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+use bench::load;
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+const STOP_LIMIT: Duration = Duration::from_secs(20);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The poms with the original's servers. They are part of the program, so that the command also works outside a checkout.
+const POM: &str = include_str!("../../../java/pom.xml");
+const PROXY_POM: &str = include_str!("../../../java/proxy.xml");
+/// Number of brokers in a dledger group.
+const MEMBERS: usize = 3;
+/// Distance between the ports of two brokers of one side.
+const PORT_STEP: u16 = 100;
+/// Distance from a broker's port to the port of its dledger member.
+const GROUP_PORT: u16 = 30;
+/// The original's main class.
+const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup";
+/// The encryption that Netty 4.1.65 of the original 4.9.7 can use instead of Java's.
+const OPENSSL: &str = "io.netty:netty-tcnative-boringssl-static:2.0.39.Final";
+/// The settings of TLS in a broker's folder.
+const TLS_FILE: &str = "tls.properties";
+/// Distance from a broker's port to its port for HTTP.
+const HTTP_PORT: u16 = 2;
+/// Distance from the name server's port to that of the console.
+const CONSOLE_PORT: u16 = 4;
+/// Distance from a broker's port to its port for gRPC, and to another one that only the original's proxy needs.
+const GRPC_PORT: u16 = 40;
+const PROXY_PORT: u16 = 41;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    Original,
+    /// Ours in another mode, for a comparison with itself.
+    Baseline,
+    Ours,
+}
+
+impl Side {
+    /// Ports of the first broker and of the name server.
+    fn ports(self) -> (u16, u16) {
+        match self {
+            Self::Original => (12911, 12876),
+            Self::Baseline => (14911, 14876),
+            Self::Ours => (13911, 13876),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Alone,
+    /// One broker with a port for gRPC. The original is version 5.3.3, whose proxy runs in the same process.
+    Grpc,
+    /// One broker with a certificate. The original encrypts with OpenSSL, which is faster than Java's own TLS.
+    Tls,
+    /// So many masters with names of their own (ours only).
+    Masters(usize),
+    /// A master with one slave. With `sync`, sends wait for the slave.
+    Slave {
+        sync: bool,
+    },
+    /// A dledger group of three.
+    Dledger,
+}
+
+impl Mode {
+    fn brokers(self) -> usize {
+        match self {
+            Self::Alone | Self::Grpc | Self::Tls => 1,
+            Self::Masters(brokers) => brokers,
+            Self::Slave { .. } => 2,
+            Self::Dledger => MEMBERS,
+        }
+    }
+}
+
+/// A name server and the brokers of one side.
+pub(super) struct Servers {
+    name_server: Child,
+    brokers: Vec<Child>,
+    dir: PathBuf,
+    pub(super) side: Side,
+    /// The broker that accepts sends.
+    pub(super) broker: SocketAddr,
+    at: usize,
+    /// Start time of the last broker: from its process to its registration (ours) or to its open port (the original).
+    pub(super) started_in: Duration,
+}
+
+impl Servers {
+    /// Process id of the broker that accepts sends.
+    pub(super) fn broker_pid(&self) -> u32 {
+        self.brokers[self.at].id()
+    }
+
+    /// Process ids of all brokers. If messages are copied, their cost is the sum of all.
+    pub(super) fn broker_pids(&self) -> Vec<u32> {
+        self.brokers.iter().map(Child::id).collect()
+    }
+
+    /// What the broker that accepts sends has logged.
+    pub(super) fn log(&self) -> Result<String> {
+        let log = self.dir.join(format!("b{}", self.at)).join("log");
+        fs::read_to_string(&log).with_context(|| format!("reading {}", log.display()))
+    }
+
+    /// Starts a console for these servers.
+    pub(super) fn console(&self) -> Result<Console> {
+        let name_server = self.side.ports().1;
+        let port = name_server + CONSOLE_PORT;
+        let mut command = ours("rocketctl")?;
+        command.args(["-n", &format!("127.0.0.1:{name_server}"), "console"]);
+        command.args(["--listen", &format!("127.0.0.1:{port}")]);
+        let log = self.dir.join("console.log");
+        let up = |_: &Path| listens(([127, 0, 0, 1], port).into());
+        let process = start_with(&mut command, &log, &up)?;
+        Ok(Console { process, port })
+    }
+
+    /// Requests that all brokers have got, besides those that move messages.
+    pub(super) fn requests(&self) -> Result<u64> {
+        let mut sum = 0;
+        for broker in self.brokers() {
+            let page = http_get(broker.port() + HTTP_PORT, "/metrics")?;
+            for line in String::from_utf8_lossy(&page).lines() {
+                if line.starts_with("rocketmq_broker_requests_total") {
+                    let count = line.rsplit(' ').next().unwrap_or_default();
+                    sum += count.parse::<u64>().with_context(|| line.to_owned())?;
+                }
+            }
+        }
+        Ok(sum)
+    }
+
+    /// Folder of the stores.
+    pub(super) fn store(&self) -> PathBuf {
+        self.dir.join(format!("b{}", self.at)).join("store")
+    }
+
+    /// Pauses or continues all processes, so that the side that is not measured uses no CPU but stays warm.
+    pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
+        let signal = if frozen { Signal::STOP } else { Signal::CONT };
+        for child in self.brokers.iter().chain([&self.name_server]) {
+            signal_to(child, signal)?;
+        }
+        Ok(())
+    }
+
+    /// Where the broker serves gRPC in [`Mode::Grpc`].
+    pub(super) fn grpc(&self) -> SocketAddr {
+        SocketAddr::new(self.broker.ip(), self.broker.port() + GRPC_PORT)
+    }
+
+    /// Addresses of all brokers, in the order of their folders.
+    pub(super) fn brokers(&self) -> Vec<SocketAddr> {
+        let first = self.side.ports().0;
+        (0..self.brokers.len())
+            .map(|n| ([127, 0, 0, 1], first + PORT_STEP * n as u16).into())
+            .collect()
+    }
+
+    /// Kills the broker that accepts sends with SIGKILL.
+    pub(super) fn kill(&mut self) -> Result<()> {
+        self.kill_at(self.at)
+    }
+
+    /// Kills this broker with SIGKILL.
+    pub(super) fn kill_at(&mut self, at: usize) -> Result<()> {
+        let broker = &mut self.brokers[at];
+        broker.kill()?;
+        broker.wait()?;
+        Ok(())
+    }
+
+    /// Restarts our killed broker on the same store. Returns the time to its registration.
+    pub(super) fn again(&mut self) -> Result<Duration> {
+        self.again_at(self.at)
+    }
+
+    /// The same for this broker.
+    pub(super) fn again_at(&mut self, at: usize) -> Result<Duration> {
+        let dir = self.dir.join(format!("b{at}"));
+        fs::remove_file(dir.join("log"))?;
+        let began = Instant::now();
+        let mut broker = ours("mqbroker")?;
+        broker.arg("-c").arg(dir.join("conf"));
+        self.brokers[at] = start_broker(&mut broker, &dir, &|log| registered(log, self.side, at))?;
+        Ok(began.elapsed())
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        let all = || self.brokers.iter().rev().chain([&self.name_server]);
+        for child in all() {
+            let _ = signal_to(child, Signal::CONT);
+            let _ = signal_to(child, Signal::TERM);
+        }
+        let end = Instant::now() + STOP_LIMIT;
+        for child in self.brokers.iter_mut().chain([&mut self.name_server]) {
+            reap(child, end);
+        }
+        // Otherwise the stores would fill the disk.
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+fn reap(child: &mut Child, end: Instant) {
+    while matches!(child.try_wait(), Ok(None)) {
+        if Instant::now() > end {
+            let _ = child.kill();
+            let _ = child.wait();
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn signal_to(child: &Child, signal: Signal) -> Result<()> {
+    let pid = i32::try_from(child.id())
+        .ok()
+        .and_then(Pid::from_raw)
+        .context("a process id")?;
+    // A process that has ended must not get a signal.
+    match kill_process(pid, signal) {
+        Err(rustix::io::Errno::SRCH) => Ok(()),
+        done => Ok(done?),
+    }
+}
+
+fn listens(at: SocketAddr) -> bool {
+    TcpStream::connect_timeout(&at, Duration::from_millis(200)).is_ok()
+}
+
+fn wait_for(child: &mut Child, log: &Path, up: impl Fn() -> bool) -> Result<()> {
+    let end = Instant::now() + START_LIMIT;
+    while !up() {
+        if let Some(status) = child.try_wait()? {
+            bail!(
+                "the server ended with {status}: {}",
+                fs::read_to_string(log)
+                    .unwrap_or_default()
+                    .lines()
+                    .last()
+                    .unwrap_or("its log is empty")
+            );
+        }
+        ensure!(
+            Instant::now() < end,
+            "the server is not up after {START_LIMIT:?}; its log is {}",
+            log.display()
+        );
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+fn spawn(command: &mut Command, log: &Path) -> Result<Child> {
+    let file = File::create(log).with_context(|| format!("creating {}", log.display()))?;
+    command
+        .stdin(Stdio::null())
+        .stdout(file.try_clone()?)
+        .stderr(file);
+    command
+        .spawn()
+        .with_context(|| format!("starting {:?}", command.get_program()))
+}
+
+fn broker_conf(side: Side, mode: Mode, n: usize, home: &Path, extra: &str) -> String {
+    let (store, tls) = (home.join("store"), home.join(TLS_FILE));
+    let (first, name_server) = side.ports();
+    let port_of = |n: usize| first + PORT_STEP * n as u16;
+    let port = port_of(n);
+    let name = match mode {
+        Mode::Masters(_) => format!("bench-{n}"),
+        _ => "bench".to_owned(),
+    };
+    let mut conf = format!(
+        "brokerClusterName=bench\nbrokerName={name}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort={port}\nhaListenPort={}\nnamesrvAddr=127.0.0.1:{name_server}\nstorePathRootDir={}\nautoCreateTopicEnable=true\n",
+        port + 1,
+        store.display()
+    );
+    if side != Side::Original {
+        conf += &format!("httpPort={}\n", port + HTTP_PORT);
+        if mode == Mode::Grpc {
+            conf += &format!("grpcServerPort={}\n", port + GRPC_PORT);
+        }
+    }
+    let (id, role) = match (mode, n) {
+        (Mode::Slave { .. }, 1) => (1, "SLAVE"),
+        (Mode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
+        _ => (0, "ASYNC_MASTER"),
+    };
+    conf += &format!("brokerId={id}\nbrokerRole={role}\n");
+    if mode == Mode::Tls && side != Side::Original {
+        conf += &format!("tlsConfigFile={}\n", tls.display());
+    }
+    if mode == Mode::Dledger {
+        let peers: Vec<String> = (0..MEMBERS)
+            .map(|n| format!("n{n}-127.0.0.1:{}", port_of(n) + GROUP_PORT))
+            .collect();
+        conf += &format!(
+            "enableDLegerCommitLog=true\ndLegerGroup=bench\ndLegerSelfId=n{n}\ndLegerPeers={}\n",
+            peers.join(";")
+        );
+    }
+    conf + extra
+}
+
+/// The command for one of our programs, from ROCKETCLUSTER_BIN or from the folder of this program.
+fn ours(name: &str) -> Result<Command> {
+    let folder = match std::env::var_os("ROCKETCLUSTER_BIN") {
+        Some(folder) => PathBuf::from(folder),
+        None => std::env::current_exe()?.with_file_name(""),
+    };
+    let program = folder.join(name);
+    ensure!(
+        program.is_file(),
+        "{} does not exist. Build it with `cargo build --release -p broker -p namesrv -p rocketctl`, or set ROCKETCLUSTER_BIN to its folder",
+        program.display()
+    );
+    Ok(Command::new(program))
+}
+
+/// Whether the broker has registered, and not only opened its port: upstream's launcher prints this line, too.
+fn registered(log: &Path, side: Side, n: usize) -> bool {
+    fs::read_to_string(log)
+        .unwrap_or_default()
+        .contains("boot success")
+        && ready(side.ports().0 + PORT_STEP * n as u16 + HTTP_PORT)
+}
+
+/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a folder of its own
+/// in `dir`, which is deleted at the end. `wrap` is put before our broker's command line.
+pub(super) fn start(
+    side: Side,
+    mode: Mode,
+    dir: &Path,
+    cache: &Path,
+    extra: &str,
+) -> Result<Servers> {
+    start_under(&[], side, mode, dir, cache, extra)
+}
+
+pub(super) fn start_under(
+    wrap: &[String],
+    side: Side,
+    mode: Mode,
+    dir: &Path,
+    cache: &Path,
+    extra: &str,
+) -> Result<Servers> {
+    let (first, name_server_port) = side.ports();
+    let jars = match side {
+        Side::Original if mode == Mode::Grpc => {
+            original_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
+        }
+        Side::Original => original_jars(&cache.join("original-4.9.7"), POM)?,
+        _ => PathBuf::new(),
+    };
+    let dir_of = |what: &str| -> Result<PathBuf> {
+        let dir = dir.join(what);
+        fs::create_dir_all(&dir)?;
+        Ok(dir)
+    };
+    let command = |name: &str, heap: &str, class: &str, dir: &Path| match side {
+        Side::Original => java(&jars, dir, heap, None, class),
+        _ => ours(name),
+    };
+
+    let home = dir_of("namesrv")?;
+    let mut conf = format!("listenPort={name_server_port}\n");
+    if side != Side::Original {
+        conf += &format!(
+            "bindAddress=127.0.0.1\nhttpPort=0\nkvConfigPath={}\n",
+            home.join("kv.json").display()
+        );
+    }
+    fs::write(home.join("conf"), conf)?;
+    let log = home.join("log");
+    let mut name_server = command(
+        "mqnamesrv",
+        "256m",
+        "org.apache.rocketmq.namesrv.NamesrvStartup",
+        &home,
+    )?;
+    let mut name_server = spawn(name_server.arg("-c").arg(home.join("conf")), &log)?;
+    let waited = wait_for(&mut name_server, &log, || {
+        listens(([127, 0, 0, 1], name_server_port).into())
+    });
+    // From here on, an error ends the processes that were started.
+    let mut servers = Servers {
+        name_server,
+        brokers: Vec::new(),
+        dir: dir.to_owned(),
+        side,
+        broker: ([127, 0, 0, 1], first).into(),
+        at: 0,
+        started_in: Duration::ZERO,
+    };
+    waited?;
+    for n in 0..mode.brokers() {
+        let home = dir_of(&format!("b{n}"))?;
+        fs::write(home.join("conf"), broker_conf(side, mode, n, &home, extra))?;
+        let port = first + PORT_STEP * n as u16;
+        let heap = if mode.brokers() == 1 { "2g" } else { "1g" };
+        let conf = home.join("conf");
+        if mode == Mode::Tls {
+            write_certificate(&home)?;
+        }
+        let mut broker = match (side, mode) {
+            (Side::Original, Mode::Grpc) => proxy(&jars, &home, heap, port, name_server_port)?,
+            _ => {
+                let mut broker = match (side, mode) {
+                    (Side::Original, Mode::Tls) => with_openssl(&jars, &home, heap)?,
+                    _ => command("mqbroker", heap, BROKER_CLASS, &home)?,
+                };
+                broker.arg("-c").arg(&conf);
+                broker
+            }
+        };
+        if let [program, arguments @ ..] = wrap {
+            let mut wrapped = Command::new(program);
+            wrapped
+                .args(arguments)
+                .arg(broker.get_program())
+                .args(broker.get_args());
+            broker = wrapped;
+        }
+        let began = Instant::now();
+        let up = |log: &Path| match (side, mode) {
+            (Side::Original, Mode::Grpc) => {
+                listens(([127, 0, 0, 1], port).into())
+                    && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
+            }
+            // A dledger member alone never registers as master, so only its port is checked.
+            (Side::Original, _) | (_, Mode::Dledger) => listens(([127, 0, 0, 1], port).into()),
+            _ => registered(log, side, n),
+        };
+        servers.brokers.push(start_broker(&mut broker, &home, &up)?);
+        servers.started_in = began.elapsed();
+    }
+    if matches!(mode, Mode::Slave { .. } | Mode::Dledger) {
+        servers.find_master(mode)?;
+    }
+    Ok(servers)
+}
+
+fn start_broker(command: &mut Command, home: &Path, up: &dyn Fn(&Path) -> bool) -> Result<Child> {
+    start_with(command, &home.join("log"), up)
+}
+
+/// Starts a process with this log, and returns when it is up.
+fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> Result<Child> {
+    let mut child = spawn(command, log)?;
+    match wait_for(&mut child, log, || up(log)) {
+        Ok(()) => Ok(child),
+        Err(error) => {
+            let _ = child.kill();
+            let _ = child.wait();
+            Err(error)
+        }
+    }
+}
+
+impl Servers {
+    /// Waits until one of the brokers accepts sends, answers all with success, and has its copies in sync.
+    fn find_master(&mut self, mode: Mode) -> Result<()> {
+        let first = self.broker.port();
+        let end = Instant::now() + START_LIMIT;
+        let candidates = if mode == Mode::Dledger { MEMBERS } else { 1 };
+        loop {
+            for n in 0..candidates {
+                self.broker.set_port(first + PORT_STEP * n as u16);
+                if load::takes_sends(self.broker)
+                    && (0..self.brokers.len()).all(|n| self.has_records(n, mode))
+                {
+                    self.at = n;
+                    return Ok(());
+                }
+            }
+            ensure!(
+                Instant::now() < end,
+                "the group accepts no sends after {START_LIMIT:?}; its logs are in {}",
+                self.dir.display()
+            );
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Whether the log of the `n`th broker contains anything. The files have their full length from the beginning, so
+    /// their allocated blocks are checked.
+    fn has_records(&self, n: usize, mode: Mode) -> bool {
+        let store = self.dir.join(format!("b{n}")).join("store");
+        let log = match mode {
+            // The original stores a dledger log in a folder with the name of its member.
+            Mode::Dledger => return true,
+            _ => store.join("commitlog"),
+        };
+        fs::read_dir(log).is_ok_and(|files| {
+            files
+                .flatten()
+                .any(|file| file.metadata().is_ok_and(|data| data.blocks() > 0))
+        })
+    }
+}
+
+/// Time from the command `rocketctl up` until the cluster is ready. The cluster is stopped afterwards.
+pub(super) fn time_up(dir: &Path) -> Result<Duration> {
+    fs::create_dir_all(dir)?;
+    let file = dir.join("cluster.yaml");
+    fs::write(
+        &file,
+        include_str!("../../../../../examples/single-master.yaml"),
+    )?;
+    let rocketctl = |args: &[&str]| -> Result<()> {
+        let output = ours("rocketctl")?
+            .arg("--data-dir")
+            .arg(dir.join("data"))
+            .args(args)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "rocketctl {}: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(())
+    };
+    let began = Instant::now();
+    rocketctl(&["up", "-d", "-f", &file.display().to_string()])?;
+    let took = began.elapsed();
+    rocketctl(&["down", "--delete-data"])?;
+    Ok(took)
+}
+
+fn ready(http_port: u16) -> bool {
+    http_get(http_port, "/readyz").is_ok_and(|answer| is_ok(&answer))
+}
+
+fn is_ok(answer: &[u8]) -> bool {
+    answer.get(8..12) == Some(b" 200")
+}
+
+/// The answer of a server on this machine, with its headers.
+fn http_get(port: u16, path: &str) -> Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
+    // An answer to HTTP/1.0 is not cut into chunks, and ends with the connection.
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer)?;
+    Ok(answer)
+}
+
+/// A console that shows the servers.
+pub(super) struct Console {
+    process: Child,
+    port: u16,
+}
+
+impl Console {
+    pub(super) fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
+    /// The page at this path, with its headers.
+    pub(super) fn get(&self, path: &str) -> Result<Vec<u8>> {
+        let answer = http_get(self.port, path).with_context(|| format!("opening {path}"))?;
+        ensure!(
+            is_ok(&answer),
+            "{path}: {}",
+            String::from_utf8_lossy(&answer[..answer.len().min(200)])
+        );
+        Ok(answer)
+    }
+}
+
+impl Drop for Console {
+    fn drop(&mut self) {
+        let _ = signal_to(&self.process, Signal::TERM);
+        reap(&mut self.process, Instant::now() + STOP_LIMIT);
+    }
+}
+
+/// Downloads the original's jars with Maven into `jars`, if they are not there yet.
+fn original_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
+    let jars = jars.to_owned();
+    if jars.join("done").exists() {
+        return Ok(jars);
+    }
+    fs::create_dir_all(&jars)?;
+    fs::write(jars.join("pom.xml"), pom)?;
+    maven(
+        Command::new("mvn")
+            .args(["-q", "-B", "-f"])
+            .arg(jars.join("pom.xml"))
+            .arg("dependency:copy-dependencies")
+            .arg(format!("-DoutputDirectory={}", jars.join("lib").display())),
+    )?;
+    fs::write(jars.join("done"), "")?;
+    Ok(jars)
+}
+
+fn maven(command: &mut Command) -> Result<()> {
+    eprintln!("fetching the original's jars through Maven, once …");
+    let status = command
+        .stdout(Stdio::null())
+        .status()
+        .context("running mvn: the comparison needs Maven")?;
+    ensure!(status.success(), "Maven failed: {status}");
+    Ok(())
+}
+
+/// The command for the original's proxy and broker in one process. The broker has the port `port`.
+fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> Result<Command> {
+    let settings = home.join("proxy.json");
+    fs::write(
+        &settings,
+        format!(
+            r#"{{"rocketMQClusterName":"bench","namesrvAddr":"127.0.0.1:{name_server}","grpcServerPort":{},"remotingListenPort":{}}}"#,
+            port + GRPC_PORT,
+            port + PROXY_PORT,
+        ),
+    )?;
+    let mut command = java(
+        jars,
+        home,
+        heap,
+        None,
+        "org.apache.rocketmq.proxy.ProxyStartup",
+    )?;
+    command.args(["-pm", "local", "-pc"]).arg(settings);
+    command.arg("-bc").arg(home.join("conf"));
+    command.arg("-n").arg(format!("127.0.0.1:{name_server}"));
+    Ok(command)
+}
+
+/// Writes a certificate, and the settings that name it, into a broker's folder.
+fn write_certificate(home: &Path) -> Result<()> {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let (certificate, key) = (home.join("tls.crt"), home.join("tls.key"));
+    fs::write(&certificate, made.cert.pem())?;
+    fs::write(&key, made.signing_key.serialize_pem())?;
+    let settings = format!(
+        "tls.test.mode.enable=false\ntls.server.certPath={}\ntls.server.keyPath={}\n",
+        certificate.display(),
+        key.display()
+    );
+    Ok(fs::write(home.join(TLS_FILE), settings)?)
+}
+
+/// The command for the original's broker with TLS. It logs which encryption it uses.
+fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
+    let folder = jars.join("openssl");
+    if !folder.exists() {
+        maven(
+            Command::new("mvn")
+                .args(["-q", "-B", "dependency:copy"])
+                .arg(format!("-Dartifact={OPENSSL}"))
+                .arg(format!("-DoutputDirectory={}", folder.display())),
+        )?;
+    }
+    let command = java(jars, home, heap, Some(&folder), BROKER_CLASS)?;
+    fs::write(
+        home.join("home/conf/logback_broker.xml"),
+        r#"<configuration>
+<appender name="out" class="ch.qos.logback.core.ConsoleAppender"><encoder><pattern>%m%n</pattern></encoder></appender>
+<logger name="RocketmqRemoting" level="INFO"><appender-ref ref="out"/></logger>
+<root level="ERROR"/>
+</configuration>
+"#,
+    )?;
+    Ok(command)
+}
+
+/// The command for a server of the original with this heap size, which stores its data in `dir`. `more` is another
+/// folder with jars.
+fn java(
+    jars: &Path,
+    dir: &Path,
+    heap: &str,
+    more: Option<&PathBuf>,
+    class: &str,
+) -> Result<Command> {
+    let class_path: Vec<String> = [&jars.join("lib")]
+        .into_iter()
+        .chain(more)
+        .map(|folder| format!("{}/*", folder.display()))
+        .collect();
+    let home = dir.join("home");
+    fs::create_dir_all(home.join("conf"))?;
+    for file in [
+        "logback_broker.xml",
+        "logback_namesrv.xml",
+        "rmq.broker.logback.xml",
+        "rmq.namesrv.logback.xml",
+        "rmq.proxy.logback.xml",
+    ] {
+        fs::write(
+            home.join("conf").join(file),
+            "<configuration><root level=\"ERROR\"/></configuration>\n",
+        )?;
+    }
+    let mut c = Command::new("java");
+    c.args([
+        "-server",
+        &format!("-Xms{heap}"),
+        &format!("-Xmx{heap}"),
+        "-XX:+UseG1GC",
+    ])
+    .args([
+        "--add-opens=java.base/java.nio=ALL-UNNAMED",
+        "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
+        "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
+        "-Dio.netty.tryReflectionSetAccessible=true",
+    ])
+    .arg(format!("-Duser.home={}", home.display()))
+    .arg(format!("-Drocketmq.home.dir={}", home.display()))
+    .arg(format!(
+        "-Dtls.config.file={}",
+        dir.join(TLS_FILE).display()
+    ))
+    .arg("-cp")
+    .arg(class_path.join(":"))
+    .arg(class);
+    Ok(c)
+}

@@ -1,0 +1,579 @@
+//! Encodes the requests of the load generator, and reads the few parts of the answers that it needs.
+//!
+//! There is one frame for each slot (a slot is one request in flight). Only the counter in the unique key changes with
+//! each request, and for pulls the offset. Signed requests are all made before the measurement.
+
+use protocol::RemotingCommand;
+use remoting::signature::Credentials;
+
+/// Each message has a tag and a unique key, as from other producers.
+const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
+
+/// A request frame. Its variable parts have a fixed length.
+pub(crate) struct Template {
+    bytes: Vec<u8>,
+    counter_at: Option<usize>,
+    offset_at: Option<usize>,
+    born_at: Option<usize>,
+    /// Position of the queue id, if it changes with each message, and the number of queues.
+    queues: Option<(usize, u32)>,
+    /// Position of the last digits of the message's number, if a property has them.
+    number_at: Option<usize>,
+}
+
+/// Stands for the last three digits of a message's number in its properties.
+pub const NUMBER: &str = "###";
+
+/// Digits of a changing queue id. Leading zeros are valid for Java.
+const QUEUE_DIGITS: usize = 5;
+
+fn frame(header: String, body: &[u8]) -> (Vec<u8>, usize) {
+    let header_len = header.len();
+    let mut bytes = Vec::with_capacity(8 + header_len + body.len());
+    bytes.extend_from_slice(&((4 + header_len + body.len()) as u32).to_be_bytes());
+    bytes.extend_from_slice(&(header_len as u32).to_be_bytes());
+    bytes.extend_from_slice(header.as_bytes());
+    bytes.extend_from_slice(body);
+    (bytes, 8)
+}
+
+/// Flags of a pull: the request has the subscription, and it may wait for messages.
+const SUBSCRIPTION: u32 = 4;
+const SUSPEND: u32 = 2;
+
+/// How a pull reads its queue.
+#[derive(Default)]
+pub(crate) struct Reading<'a> {
+    /// An SQL92 expression without characters that JSON escapes.
+    pub(crate) filter: Option<&'a str>,
+    /// How long the broker waits for a message.
+    pub(crate) wait_ms: u64,
+}
+
+/// Slots are numbered from here, so that every opaque has the same number of digits.
+pub(crate) const FIRST_OPAQUE: u32 = 1_000_000;
+
+impl Template {
+    /// SEND_MESSAGE_V2 (310) to `topic`/`queue`.
+    pub(crate) fn send(topic: &str, queue: u32, slot: u32, body: &[u8]) -> Self {
+        Self::send_to(topic, &queue.to_string(), slot, body)
+    }
+
+    /// The same, with the next of `queues` queues for each message.
+    pub(crate) fn send_around(topic: &str, queues: u32, slot: u32, body: &[u8]) -> Self {
+        let zeros = "0".repeat(QUEUE_DIGITS);
+        let template = Self::send_to(topic, &zeros, slot, body);
+        let needle = format!(r#""e":"{zeros}""#);
+        let at = template
+            .bytes
+            .windows(needle.len())
+            .position(|part| part == needle.as_bytes())
+            .map(|at| (at + 5, queues));
+        Template {
+            queues: at,
+            ..template
+        }
+    }
+
+    fn send_to(topic: &str, queue: &str, slot: u32, body: &[u8]) -> Self {
+        let head = r#"{"code":310,"extFields":{"a":"bench","b":""#;
+        let before_born =
+            format!(r#"{head}{topic}","c":"TBW102","d":"4","e":"{queue}","f":"0","g":""#);
+        let before_key = format!(
+            r#"{before_born}0000000000000","h":"0","i":"TAGS\u0001TagA\u0002UNIQ_KEY\u0001{UNIQ_KEY_PREFIX}"#
+        );
+        let header = format!(
+            r#"{before_key}00000000\u0002WAIT\u0001true","j":"0","k":"false","m":"false"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
+            FIRST_OPAQUE + slot
+        );
+        let (bytes, at) = frame(header, body);
+        Template {
+            bytes,
+            counter_at: Some(at + before_key.len()),
+            offset_at: None,
+            born_at: Some(at + before_born.len()),
+            queues: None,
+            number_at: None,
+        }
+    }
+
+    /// The same message with more properties, each as `name\u0001value\u0002`. See [`NUMBER`].
+    pub(crate) fn with_properties(self, more: &str, body: &[u8]) -> Self {
+        let escaped = more.replace('\u{1}', r"\u0001").replace('\u{2}', r"\u0002");
+        let longer = escaped.len();
+        let number_at = escaped.find(NUMBER);
+        let header = self.header();
+        let Some(at) = header.find("TAGS") else {
+            return self;
+        };
+        let header = format!("{}{escaped}{}", &header[..at], &header[at..]);
+        Template {
+            bytes: frame(header, body).0,
+            // The new properties are behind the time and the queue, and before the counter.
+            counter_at: self.counter_at.map(|at| at + longer),
+            number_at: number_at.map(|n| 8 + at + n),
+            ..self
+        }
+    }
+
+    fn header(&self) -> String {
+        let length = self.bytes[4..8]
+            .iter()
+            .fold(0, |n, b| n << 8 | usize::from(*b));
+        String::from_utf8_lossy(&self.bytes[8..8 + length]).into_owned()
+    }
+
+    /// The half message of a transaction. [`end_transaction`] commits it.
+    pub(crate) fn half_message(topic: &str, queue: u32, slot: u32, body: &[u8]) -> Self {
+        let mark = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}bench\u{2}";
+        let template = Self::send(topic, queue, slot, body).with_properties(mark, body);
+        let header = template.header().replacen(r#""f":"0""#, r#""f":"4""#, 1);
+        Template {
+            bytes: frame(header, body).0,
+            ..template
+        }
+    }
+
+    /// PULL_MESSAGE (11) of up to `count` messages.
+    pub(crate) fn pull(topic: &str, queue: u32, slot: u32, count: u32, by: &Reading<'_>) -> Self {
+        let (kind, subscription) = match by.filter {
+            Some(expression) => ("SQL92", expression),
+            None => ("TAG", "*"),
+        };
+        let (wait_ms, flag) = match by.wait_ms {
+            0 => (0, SUBSCRIPTION),
+            wait_ms => (wait_ms, SUBSCRIPTION | SUSPEND),
+        };
+        let before_offset = format!(
+            r#"{{"code":11,"extFields":{{"commitOffset":"0","consumerGroup":"bench","expressionType":"{kind}","maxMsgNums":"{count}","queueId":"{queue}","queueOffset":""#
+        );
+        // The offset has a fixed length. Leading zeros are valid inside a JSON string.
+        let header = format!(
+            r#"{before_offset}000000000000","subVersion":"0","subscription":"{subscription}","suspendTimeoutMillis":"{wait_ms}","sysFlag":"{flag}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
+            FIRST_OPAQUE + slot
+        );
+        let (bytes, at) = frame(header, &[]);
+        Template {
+            bytes,
+            counter_at: None,
+            offset_at: Some(at + before_offset.len()),
+            born_at: None,
+            queues: None,
+            number_at: None,
+        }
+    }
+
+    /// POP_MESSAGE (200050) of up to `count` messages from any queue.
+    pub(crate) fn pop(topic: &str, group: &str, slot: u32, count: u32) -> Self {
+        let before_born = r#"{"code":200050,"extFields":{"bornTime":""#;
+        let header = format!(
+            r#"{before_born}0000000000000","consumerGroup":"{group}","exp":"*","expType":"TAG","initMode":"0","invisibleTime":"{INVISIBLE_MS}","maxMsgNums":"{count}","order":"false","pollTime":"1000","queueId":"-1","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
+            FIRST_OPAQUE + slot
+        );
+        let (bytes, at) = frame(header, &[]);
+        Template {
+            bytes,
+            counter_at: None,
+            offset_at: None,
+            born_at: Some(at + before_born.len()),
+            queues: None,
+            number_at: None,
+        }
+    }
+
+    /// So many different requests, signed by a user. They are sent in turns, so that signing costs nothing meanwhile.
+    pub(crate) fn signed(mut self, by: &Credentials, count: u64, now_ms: u64) -> Vec<Vec<u8>> {
+        (1..=count)
+            .map(|counter| {
+                self.write(counter, 0, now_ms + counter, &mut Vec::new());
+                let header = self.header();
+                let body = self.bytes[8 + header.len()..].to_vec();
+                let read: serde_json::Value = serde_json::from_str(&header).unwrap_or_default();
+                let mut request = RemotingCommand::request(0).with_body(body.clone());
+                for (name, value) in read["extFields"].as_object().into_iter().flatten() {
+                    request = request.with_ext(name, value.as_str().unwrap_or_default());
+                }
+                by.sign(&mut request);
+                let more = ["AccessKey", "Signature"].map(|name| {
+                    let value = request.ext_fields.get(name).map_or("", |value| value);
+                    format!(r#""{name}":"{value}","#)
+                });
+                let fields = r#""extFields":{"#;
+                let header = header.replacen(fields, &format!("{fields}{}", more.concat()), 1);
+                frame(header, &body).0
+            })
+            .collect()
+    }
+
+    /// Appends the frame to `out` with its variable parts filled in.
+    pub(crate) fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
+        if let Some(at) = self.counter_at {
+            hex(&mut self.bytes[at..at + 8], counter);
+        }
+        if let Some((at, queues)) = self.queues {
+            let queue = counter % u64::from(queues);
+            decimal(&mut self.bytes[at..at + QUEUE_DIGITS], queue);
+        }
+        if let Some(at) = self.number_at {
+            decimal(&mut self.bytes[at..at + NUMBER.len()], counter);
+        }
+        if let Some(at) = self.offset_at {
+            decimal(&mut self.bytes[at..at + 12], offset);
+        }
+        if let Some(at) = self.born_at {
+            decimal(&mut self.bytes[at..at + 13], now_ms);
+        }
+        out.extend_from_slice(&self.bytes);
+    }
+}
+
+/// Popped messages stay on lease for this time.
+const INVISIBLE_MS: u64 = 1_800_000;
+
+/// Appends an ACK_MESSAGE (200051) for each message of this answer to a pop. Returns their number.
+pub(crate) fn acknowledge(popped: &Answer<'_>, topic: &str, group: &str, out: &mut Vec<u8>) -> u64 {
+    let starts = popped.text("startOffsetInfo").unwrap_or_default();
+    let start_of = |queue: u32| {
+        let mut entries = starts.split(';').map(|entry| entry.split(' ').skip(1));
+        entries.find_map(|mut entry| {
+            let is_it = entry.next()?.parse() == Ok(queue);
+            is_it.then_some(entry.next()?)
+        })
+    };
+    let number = |name| popped.field(name).unwrap_or(0);
+    let (time, revive) = (number("popTime"), number("reviveQid"));
+    let (mut rest, mut messages) = (popped.body, 0);
+    // The queue is at byte 12 of a record, and the offset in it at byte 20.
+    while let Some(((size, queue), offset)) = rest
+        .first_chunk::<4>()
+        .zip(rest.get(12..).and_then(|part| part.first_chunk::<4>()))
+        .zip(rest.get(20..).and_then(|part| part.first_chunk::<8>()))
+    {
+        let (queue, offset) = (u32::from_be_bytes(*queue), u64::from_be_bytes(*offset));
+        let start = start_of(queue).unwrap_or("0");
+        let header = format!(
+            r#"{{"code":200051,"extFields":{{"consumerGroup":"{group}","extraInfo":"{start} {time} {INVISIBLE_MS} {revive} 0 bench {queue} {offset}","offset":"{offset}","queueId":"{queue}","topic":"{topic}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":475}}"#,
+            FIRST_OPAQUE + popped.slot
+        );
+        out.extend_from_slice(&frame(header, &[]).0);
+        messages += 1;
+        rest = rest
+            .get(u32::from_be_bytes(*size) as usize..)
+            .unwrap_or_default();
+    }
+    messages
+}
+
+/// Appends the END_TRANSACTION (37) request that commits the half message of this answer. Returns false if the answer
+/// does not belong to a half message.
+pub(crate) fn end_transaction(half_message: &Answer<'_>, out: &mut Vec<u8>) -> bool {
+    let (Some(queue_offset), Some(position)) =
+        (half_message.field("queueOffset"), half_message.position())
+    else {
+        return false;
+    };
+    let header = format!(
+        r#"{{"code":37,"extFields":{{"commitLogOffset":"{position}","commitOrRollback":"8","fromTransactionCheck":"false","msgId":"","producerGroup":"bench","tranStateTableOffset":"{queue_offset}"}},"flag":0,"language":"JAVA","opaque":{},"serializeTypeCurrentRPC":"JSON","version":409}}"#,
+        FIRST_OPAQUE + half_message.slot
+    );
+    out.extend_from_slice(&frame(header, &[]).0);
+    true
+}
+
+fn hex(into: &mut [u8], mut value: u64) {
+    for b in into.iter_mut().rev() {
+        *b = b"0123456789ABCDEF"[(value & 15) as usize];
+        value >>= 4;
+    }
+}
+
+fn decimal(into: &mut [u8], mut value: u64) {
+    for b in into.iter_mut().rev() {
+        *b = b'0' + (value % 10) as u8;
+        value /= 10;
+    }
+}
+
+/// The parts of an answer that are read.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Answer<'a> {
+    pub(crate) code: i32,
+    pub(crate) slot: u32,
+    header: &'a [u8],
+    pub(crate) body: &'a [u8],
+}
+
+impl<'a> Answer<'a> {
+    /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete yet.
+    pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
+        let Some(length) = bytes.first_chunk::<4>() else {
+            return Ok(None);
+        };
+        let length = u32::from_be_bytes(*length) as usize;
+        anyhow::ensure!(
+            (4..=64 << 20).contains(&length),
+            "an answer claims {length} bytes"
+        );
+        let Some(frame) = bytes.get(4..4 + length) else {
+            return Ok(None);
+        };
+        let header_len = u32::from_be_bytes([0, frame[1], frame[2], frame[3]]) as usize;
+        anyhow::ensure!(frame[0] == 0, "the answer is not JSON-headed");
+        let Some(header) = frame.get(4..4 + header_len) else {
+            anyhow::bail!("an answer's header exceeds its frame")
+        };
+        let code = number(header, b"\"code\":").unwrap_or(-1) as i32;
+        let opaque = number(header, b"\"opaque\":").unwrap_or(0);
+        let slot = u32::try_from(opaque)
+            .ok()
+            .and_then(|o| o.checked_sub(FIRST_OPAQUE));
+        let Some(slot) = slot else {
+            anyhow::bail!("an answer without a request: opaque {opaque}")
+        };
+        Ok(Some((
+            Answer {
+                code,
+                slot,
+                header,
+                body: &frame[4 + header_len..],
+            },
+            4 + length,
+        )))
+    }
+
+    pub(crate) fn field(&self, name: &str) -> Option<i64> {
+        number(self.header, format!("\"{name}\":\"").as_bytes())
+    }
+
+    fn text(&self, name: &str) -> Option<&str> {
+        let key = format!("\"{name}\":\"");
+        let at = self
+            .header
+            .windows(key.len())
+            .position(|w| w == key.as_bytes())?;
+        let value = self.header[at + key.len()..].split(|b| *b == b'"').next()?;
+        std::str::from_utf8(value).ok()
+    }
+
+    /// Position of the message in the log, which is in the last 16 digits of its id.
+    fn position(&self) -> Option<u64> {
+        let key = b"\"msgId\":\"";
+        let at = self.header.windows(key.len()).position(|w| w == key)? + key.len();
+        let id = self.header[at..].split(|b| *b == b'"').next()?;
+        let digits = std::str::from_utf8(id.last_chunk::<16>()?).ok()?;
+        u64::from_str_radix(digits, 16).ok()
+    }
+
+    /// Number of complete messages in the body of a pull.
+    pub(crate) fn records(&self) -> u64 {
+        let (mut n, mut rest) = (0, self.body);
+        while let Some(size) = rest.first_chunk::<4>() {
+            let size = u32::from_be_bytes(*size) as usize;
+            if size < 4 || size > rest.len() {
+                break;
+            }
+            n += 1;
+            rest = &rest[size..];
+        }
+        n
+    }
+
+    pub(crate) fn remark(&self) -> String {
+        String::from_utf8_lossy(self.header).into_owned()
+    }
+}
+
+fn number(header: &[u8], key: &[u8]) -> Option<i64> {
+    let at = header.windows(key.len()).position(|w| w == key)? + key.len();
+    let rest = &header[at..];
+    let (negative, rest) = match rest.first() {
+        Some(b'-') => (true, &rest[1..]),
+        _ => (false, rest),
+    };
+    let mut value: i64 = 0;
+    let mut digits = 0;
+    for b in rest.iter().take_while(|b| b.is_ascii_digit()) {
+        value = value.checked_mul(10)?.checked_add(i64::from(b - b'0'))?;
+        digits += 1;
+    }
+    (digits > 0).then_some(if negative { -value } else { value })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signed_requests_differ_and_a_broker_accepts_them() {
+        use protocol::{HeaderView, frame::split_frame};
+        use remoting::signature::{Secret, Signed};
+        let user = Credentials {
+            access_key: "me".to_owned(),
+            secret_key: "secret".to_owned(),
+            security_token: None,
+        };
+        let all = Template::send("T", 0, 1, b"body").signed(&user, 3, 1_700_000_000_000);
+        assert_ne!(all[0], all[1]);
+        for bytes in all {
+            let (kind, header, body) = split_frame(&bytes[4..]).unwrap();
+            let header = HeaderView::parse(kind, header).unwrap();
+            let mut signed = Signed::read(&header, body);
+            assert_eq!(signed.access_key().as_deref(), Some("me"));
+            assert!(signed.is_by(&Secret::new("secret")));
+        }
+    }
+
+    #[test]
+    fn a_half_message_is_committed_by_its_answer() {
+        let mut half = Template::half_message("T", 3, 7, b"body");
+        let (header, body) = parsed(&mut half, 0x1F, 0);
+        assert_eq!(
+            (&header["extFields"]["f"], &body[..]),
+            (&"4".into(), &b"body"[..])
+        );
+        assert_eq!(header["extFields"]["g"], "1700000000123");
+        let properties = header["extFields"]["i"].as_str().unwrap();
+        assert!(
+            properties.contains("TRAN_MSG\u{1}true\u{2}"),
+            "{properties}"
+        );
+        assert!(properties.contains(&format!("{UNIQ_KEY_PREFIX}0000001F\u{2}")));
+        let answer = br#"{"code":0,"extFields":{"msgId":"7F00000100002A9F00000000000000FF","queueOffset":"5"},"opaque":1000007}"#;
+        let mut bytes = (answer.len() as u32 + 4).to_be_bytes().to_vec();
+        bytes.extend_from_slice(&(answer.len() as u32).to_be_bytes());
+        bytes.extend_from_slice(answer);
+        let (answer, _) = Answer::take(&bytes).unwrap().unwrap();
+        let mut out = Vec::new();
+        assert!(end_transaction(&answer, &mut out));
+        let end: serde_json::Value = serde_json::from_slice(&out[8..]).unwrap();
+        assert_eq!(end["extFields"]["commitLogOffset"], "255");
+        assert_eq!(end["extFields"]["tranStateTableOffset"], "5");
+        assert_eq!(end["opaque"], 1_000_007);
+    }
+
+    fn parsed(template: &mut Template, counter: u64, offset: u64) -> (serde_json::Value, Vec<u8>) {
+        let mut out = Vec::new();
+        template.write(counter, offset, 1_700_000_000_123, &mut out);
+        let length = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
+        assert_eq!(length + 4, out.len());
+        let header = u32::from_be_bytes(out[4..8].try_into().unwrap()) as usize;
+        (
+            serde_json::from_slice(&out[8..8 + header]).unwrap(),
+            out[8 + header..].to_vec(),
+        )
+    }
+
+    #[test]
+    fn a_send_frame_is_a_v2_send_with_its_own_key() {
+        let (header, body) = parsed(&mut Template::send("T", 3, 7, b"hello"), 0xBEEF, 0);
+        assert_eq!(body, b"hello");
+        assert_eq!(header["code"], 310);
+        assert_eq!(header["opaque"], FIRST_OPAQUE + 7);
+        assert_eq!(header["extFields"]["e"], "3");
+        assert_eq!(header["extFields"]["g"], "1700000000123");
+        let properties = header["extFields"]["i"].as_str().unwrap();
+        assert!(
+            properties.contains(&format!("UNIQ_KEY\u{1}{UNIQ_KEY_PREFIX}0000BEEF\u{2}")),
+            "{properties:?}"
+        );
+    }
+
+    #[test]
+    fn a_send_goes_around_its_queues() {
+        let mut template = Template::send_around("T", 10_000, 0, b"hello");
+        for (counter, queue) in [(1, "00001"), (9_999, "09999"), (10_000, "00000")] {
+            let (header, _) = parsed(&mut template, counter, 0);
+            assert_eq!(header["extFields"]["e"], queue);
+        }
+    }
+
+    #[test]
+    fn a_property_has_the_number_of_the_message() {
+        let properties = format!("a\u{1}{NUMBER}\u{2}");
+        let mut template =
+            Template::send("T", 3, 7, b"hello").with_properties(&properties, b"hello");
+        for (counter, number) in [(7, "007"), (12_345, "345")] {
+            let (header, _) = parsed(&mut template, counter, 0);
+            let properties = header["extFields"]["i"].as_str().unwrap();
+            assert!(
+                properties.starts_with(&format!("a\u{1}{number}\u{2}TAGS")),
+                "{properties:?}"
+            );
+            assert!(properties.contains(&format!("{UNIQ_KEY_PREFIX}{counter:08X}\u{2}")));
+        }
+    }
+
+    #[test]
+    fn a_pull_can_filter_and_wait() {
+        let by = Reading {
+            filter: Some("a = 7"),
+            wait_ms: 5_000,
+        };
+        let (header, _) = parsed(&mut Template::pull("T", 1, 0, 32, &by), 0, 0);
+        let fields = &header["extFields"];
+        assert_eq!(fields["expressionType"], "SQL92");
+        assert_eq!(fields["subscription"], "a = 7");
+        assert_eq!(fields["sysFlag"], "6");
+        assert_eq!(fields["suspendTimeoutMillis"], "5000");
+    }
+
+    #[test]
+    fn a_pull_frame_carries_its_offset() {
+        let (header, body) = parsed(
+            &mut Template::pull("T", 1, 0, 32, &Reading::default()),
+            0,
+            98765,
+        );
+        assert!(body.is_empty());
+        assert_eq!(
+            header["extFields"]["queueOffset"]
+                .as_str()
+                .unwrap()
+                .parse::<u64>()
+                .unwrap(),
+            98765
+        );
+    }
+
+    #[test]
+    fn an_answer_is_read_when_it_is_whole() {
+        let header = format!(
+            r#"{{"code":0,"extFields":{{"nextBeginOffset":"42"}},"opaque":{}}}"#,
+            FIRST_OPAQUE + 5
+        );
+        let body = [0, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 4];
+        let (bytes, _) = frame(header, &body);
+        assert_eq!(Answer::take(&bytes[..bytes.len() - 1]).unwrap(), None);
+        let (answer, used) = Answer::take(&bytes).unwrap().unwrap();
+        assert_eq!((answer.code, answer.slot, used), (0, 5, bytes.len()));
+        assert_eq!(answer.field("nextBeginOffset"), Some(42));
+        assert_eq!(answer.records(), 2);
+    }
+
+    #[test]
+    fn each_popped_message_is_acknowledged_with_its_handle() {
+        let header = format!(
+            r#"{{"code":0,"extFields":{{"popTime":"99","reviveQid":"3","startOffsetInfo":"0 0 7;0 2 5"}},"opaque":{FIRST_OPAQUE}}}"#
+        );
+        let mut body = Vec::new();
+        for (queue, offset) in [(0_u32, 7_u64), (2, 5), (2, 6)] {
+            let mut record = [0; 40];
+            record[3] = 40;
+            record[12..16].copy_from_slice(&queue.to_be_bytes());
+            record[20..28].copy_from_slice(&offset.to_be_bytes());
+            body.extend_from_slice(&record);
+        }
+        let (bytes, _) = frame(header, &body);
+        let (answer, _) = Answer::take(&bytes).unwrap().unwrap();
+        let mut out = Vec::new();
+        assert_eq!(acknowledge(&answer, "T", "G", &mut out), 3);
+        let last = String::from_utf8_lossy(&out);
+        assert!(last.contains(r#""5 99 1800000 3 0 bench 2 6","offset":"6","queueId":"2""#));
+    }
+
+    #[test]
+    fn a_lying_answer_is_an_error() {
+        assert!(Answer::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert!(Answer::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
+    }
+}

@@ -1,0 +1,71 @@
+//! Connected producers.
+
+use std::collections::BTreeMap;
+
+use protocol::body::ProducerTableInfo;
+use protocol::version_name;
+use serde::Serialize;
+
+use super::Paged;
+use crate::answers::Missing;
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Page {
+    #[serde(flatten)]
+    pub(crate) paged: Paged,
+    pub(crate) groups: Vec<ProducerGroup>,
+    #[serde(flatten)]
+    pub(crate) missing: Missing,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ProducerGroup {
+    pub(crate) name: String,
+    pub(crate) producers: Vec<Producer>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Producer {
+    pub(crate) client_id: String,
+    pub(crate) address: String,
+    pub(crate) language: String,
+    pub(crate) version: String,
+    pub(crate) last_heartbeat_ms: i64,
+    /// The brokers that it is connected to.
+    pub(crate) brokers: Vec<String>,
+}
+
+/// All producers by group. `tables`: the answers, by broker name.
+pub(crate) fn producers(
+    tables: &BTreeMap<String, &ProducerTableInfo>,
+) -> BTreeMap<String, Vec<Producer>> {
+    let mut found: BTreeMap<String, BTreeMap<String, Producer>> = BTreeMap::new();
+    for (broker, table) in tables {
+        for (group, producers) in &table.data {
+            for producer in producers {
+                let entry = found
+                    .entry(group.clone())
+                    .or_default()
+                    .entry(producer.client_id.clone())
+                    .or_insert_with(|| Producer {
+                        client_id: producer.client_id.clone(),
+                        address: producer.remote_ip.clone(),
+                        language: producer.language.name().to_owned(),
+                        version: version_name(producer.version),
+                        last_heartbeat_ms: 0,
+                        brokers: Vec::new(),
+                    });
+                entry.last_heartbeat_ms =
+                    entry.last_heartbeat_ms.max(producer.last_update_timestamp);
+                entry.brokers.push(broker.clone());
+            }
+        }
+    }
+    found
+        .into_iter()
+        .map(|(group, producers)| (group, producers.into_values().collect()))
+        .collect()
+}

@@ -1,0 +1,228 @@
+//! Brokers: their roles, load, disks and replication.
+
+use std::collections::BTreeMap;
+
+use admin::{Standing, combine, elect};
+use protocol::body::{ClusterInfo, DLedgerState};
+use serde::Serialize;
+
+use crate::answers::{Known, Report};
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Page {
+    pub(crate) groups: Vec<BrokerGroup>,
+    /// Brokers that are registered, and those of them that answer.
+    pub(crate) brokers: usize,
+    pub(crate) answering: usize,
+    /// Sums over the masters; `None` if one of them has not answered.
+    pub(crate) in_per_second: Option<f64>,
+    pub(crate) out_per_second: Option<f64>,
+}
+
+/// The brokers with the same name.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BrokerGroup {
+    pub(crate) cluster: String,
+    pub(crate) name: String,
+    pub(crate) has_master: bool,
+    /// Replicas that have everything, and all replicas, without the master.
+    pub(crate) in_sync: Option<(usize, usize)>,
+    pub(crate) brokers: Vec<Broker>,
+}
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Broker {
+    pub(crate) id: i64,
+    pub(crate) address: String,
+    #[serde(flatten)]
+    pub(crate) standing: Standing,
+    pub(crate) version: Option<String>,
+    pub(crate) in_per_second: Option<f64>,
+    pub(crate) out_per_second: Option<f64>,
+    /// Since midnight, or since the broker's start if that was later.
+    pub(crate) in_today: Option<i64>,
+    pub(crate) out_today: Option<i64>,
+    /// Used part of the disk of the CommitLog, from 0 to 1.
+    pub(crate) disk_ratio: Option<f64>,
+    pub(crate) log_bytes: Option<i64>,
+    pub(crate) oldest_message_ms: Option<i64>,
+    pub(crate) started_ms: Option<i64>,
+    pub(crate) failure: Option<String>,
+    /// Whether the broker has answered.
+    pub(crate) answers: bool,
+}
+
+/// The figures of a broker, which are all text.
+struct Figures<'a>(&'a BTreeMap<String, String>);
+
+impl Figures<'_> {
+    /// The first number. Rates have three: for 10 seconds, one minute and ten minutes.
+    fn number<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
+        self.0.get(key)?.split_whitespace().next()?.parse().ok()
+    }
+
+    fn since(&self, now: &str, before: &str) -> Option<i64> {
+        Some(self.number::<i64>(now)? - self.number::<i64>(before)?)
+    }
+}
+
+fn broker(id: i64, address: &str, standing: Standing, known: &Known<Report>) -> Broker {
+    let Some(report) = &known.value else {
+        return Broker {
+            id,
+            address: address.to_owned(),
+            standing,
+            failure: known.failure.clone(),
+            ..Broker::default()
+        };
+    };
+    let figures = Figures(&report.figures);
+    Broker {
+        id,
+        address: address.to_owned(),
+        standing,
+        version: report.figures.get("brokerVersionDesc").cloned(),
+        in_per_second: figures.number("putTps"),
+        out_per_second: figures.number("getTransferredTps"),
+        in_today: figures.since("msgPutTotalTodayNow", "msgPutTotalTodayMorning"),
+        out_today: figures.since("msgGetTotalTodayNow", "msgGetTotalTodayMorning"),
+        disk_ratio: figures.number("commitLogDiskRatio"),
+        log_bytes: figures.since("commitLogMaxOffset", "commitLogMinOffset"),
+        oldest_message_ms: figures
+            .number("earliestMessageTimeStamp")
+            .filter(|at| *at > 0),
+        started_ms: figures.number("bootTimestamp"),
+        failure: None,
+        answers: true,
+    }
+}
+
+/// `reports`: by address.
+pub(crate) fn page(table: &ClusterInfo, reports: &BTreeMap<String, Known<Report>>) -> Page {
+    let answered = |address: &String| reports.get(address)?.value.as_ref();
+    let addresses = || {
+        table
+            .broker_addr_table
+            .values()
+            .flat_map(|group| group.broker_addrs.values())
+    };
+    let ends = addresses().filter_map(|address| {
+        let end = Figures(&answered(address)?.figures).number("commitLogMaxOffset")?;
+        Some((address.clone(), end))
+    });
+    let elections = addresses()
+        .filter_map(|address| Some((address.clone(), answered(address)?.election.clone()?)));
+    let elections = elections.collect();
+    let mut standings = combine(table, &ends.collect());
+    elect(&mut standings, &elections);
+
+    let mut page = Page::default();
+    for (name, group) in &table.broker_addr_table {
+        let brokers: Vec<Broker> = group
+            .broker_addrs
+            .iter()
+            .map(|(id, address)| {
+                let standing = standings.get(address).cloned().unwrap_or_default();
+                let unknown = Known::default();
+                broker(
+                    *id,
+                    address,
+                    standing,
+                    reports.get(address).unwrap_or(&unknown),
+                )
+            })
+            .collect();
+        let master = group.broker_addrs.get(&admin::MASTER_ID);
+        page.brokers += brokers.len();
+        page.answering += brokers.iter().filter(|broker| broker.answers).count();
+        page.groups.push(BrokerGroup {
+            cluster: group.cluster.clone(),
+            name: name.clone(),
+            has_master: master.is_some(),
+            in_sync: master
+                .and_then(answered)
+                .and_then(|report| in_sync(report, brokers.len())),
+            brokers,
+        });
+    }
+    page.groups
+        .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
+    let sum = |figure: fn(&Broker) -> Option<f64>| {
+        let masters = page.groups.iter().map(|group| &group.brokers);
+        masters
+            .filter_map(|brokers| brokers.iter().find(|b| b.id == 0))
+            .map(figure)
+            .sum()
+    };
+    page.in_per_second = sum(|broker| broker.in_per_second);
+    page.out_per_second = sum(|broker| broker.out_per_second);
+    page
+}
+
+/// How many of a master's replicas have everything, as the master reports it.
+fn in_sync(master: &Report, registered: usize) -> Option<(usize, usize)> {
+    if let Some(election) = &master.election
+        && election.state == DLedgerState::Leader
+    {
+        let others = || {
+            election
+                .members
+                .iter()
+                .filter(|member| member.voter && member.id != election.self_id)
+        };
+        let up = others().filter(|member| member.recently_active && member.sure);
+        return Some((up.count(), others().count()));
+    }
+    let slaves = registered.saturating_sub(1);
+    let replication = master.replication.as_ref().filter(|_| slaves > 0)?;
+    let connections = replication.ha_connection_info.iter();
+    Some((connections.filter(|slave| slave.in_sync).count(), slaves))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_broker_that_does_not_answer_is_unknown_and_not_zero() {
+        let table: ClusterInfo = serde_json::from_str(
+            r#"{"brokerAddrTable": {"a": {"brokerName": "a", "cluster": "c", "brokerAddrs": {"0": "m:1", "1": "s:1"}},
+                "b": {"brokerName": "b", "cluster": "c", "brokerAddrs": {"0": "n:1"}}}}"#,
+        )
+        .unwrap();
+        let figures = [
+            ("putTps", "12.5 3 1"),
+            ("commitLogMaxOffset", "9007199254740993"),
+            ("commitLogMinOffset", "0"),
+        ];
+        let report = Report {
+            figures: figures
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into(),
+            ..Report::default()
+        };
+        let known = Known {
+            value: Some(Arc::new(report)),
+            ..Known::default()
+        };
+        let dead = Known {
+            failure: Some("no answer".to_owned()),
+            ..Known::default()
+        };
+        let reports = BTreeMap::from([("m:1".to_owned(), known), ("n:1".to_owned(), dead)]);
+        let page = page(&table, &reports);
+        assert_eq!((page.brokers, page.answering), (3, 1));
+        assert_eq!(page.in_per_second, None, "the other master is unknown");
+        let master = &page.groups[0].brokers[0];
+        assert_eq!(master.in_per_second, Some(12.5));
+        assert_eq!(master.log_bytes, Some(9_007_199_254_740_993));
+        let silent = &page.groups[1].brokers[0];
+        assert_eq!((silent.in_per_second, silent.answers), (None, false));
+        assert_eq!(silent.standing.role, "master");
+    }
+}

@@ -1,0 +1,110 @@
+//! The data of each page, as plain functions over the answers of name servers and brokers. What a broker has not
+//! answered is `None`, never 0.
+
+pub(crate) mod clients;
+pub(crate) mod cluster;
+pub(crate) mod groups;
+pub(crate) mod held;
+pub(crate) mod messages;
+pub(crate) mod reasons;
+pub(crate) mod topics;
+
+use admin::is_system_topic;
+use serde::Serialize;
+
+pub(crate) const RETRY: &str = "%RETRY%";
+pub(crate) const DEAD: &str = "%DLQ%";
+
+/// Rows of a list on one page. Figures are asked for only for these.
+pub(crate) const ROWS: usize = 20;
+
+/// The kind of a topic, by its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Kind {
+    Normal,
+    Retry,
+    DeadLetters,
+    System,
+}
+
+impl Kind {
+    pub(crate) fn of(topic: &str) -> Self {
+        if topic.starts_with(RETRY) {
+            Self::Retry
+        } else if topic.starts_with(DEAD) {
+            Self::DeadLetters
+        } else if is_system_topic(topic) {
+            Self::System
+        } else {
+            Self::Normal
+        }
+    }
+}
+
+/// A part of a long list.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Paged {
+    /// Beginning with 1.
+    pub(crate) page: usize,
+    pub(crate) pages: usize,
+    /// Names in the whole list that match the search.
+    pub(crate) total: usize,
+    pub(crate) search: String,
+    #[serde(skip)]
+    pub(crate) names: Vec<String>,
+}
+
+/// The names that contain `search`, in any letter case, cut into pages.
+pub(crate) fn cut(names: impl Iterator<Item = String>, search: &str, page: usize) -> Paged {
+    let wanted = search.trim().to_lowercase();
+    let mut found: Vec<String> = names
+        .filter(|name| name.to_lowercase().contains(&wanted))
+        .collect();
+    found.sort_by_cached_key(|name| (name.to_lowercase(), name.clone()));
+    let total = found.len();
+    let pages = total.div_ceil(ROWS).max(1);
+    let page = page.clamp(1, pages);
+    Paged {
+        page,
+        pages,
+        total,
+        search: search.trim().to_owned(),
+        names: found
+            .into_iter()
+            .skip((page - 1) * ROWS)
+            .take(ROWS)
+            .collect(),
+    }
+}
+
+/// Change of a counter per second; `None` if the counter was reset or no time has passed.
+pub(crate) fn rate(before: (i64, i64), now: (i64, i64)) -> Option<f64> {
+    let (seconds, change) = ((now.0 - before.0) as f64 / 1000.0, now.1 - before.1);
+    (seconds >= 0.5 && change >= 0).then(|| change as f64 / seconds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_is_cut_and_searched() {
+        let names = || (0..2_000).map(|n| format!("Topic-{n:04}"));
+        let last = cut(names(), "", 999);
+        assert_eq!((last.page, last.pages, last.total), (100, 100, 2_000));
+        assert_eq!(last.names[19], "Topic-1999");
+        let found = cut(names(), " tOPIC-12 ", 5);
+        assert_eq!((found.total, found.names.len()), (100, 20));
+        let none = cut(names(), "x", 0);
+        assert_eq!((none.page, none.pages, none.total), (1, 1, 0));
+    }
+
+    #[test]
+    fn rates_need_time_and_a_counter_that_only_grows() {
+        assert_eq!(rate((1_000, 5), (3_000, 25)), Some(10.0));
+        assert_eq!(rate((1_000, 5), (1_000, 25)), None);
+        assert_eq!(rate((1_000, 5), (3_000, 4)), None);
+    }
+}

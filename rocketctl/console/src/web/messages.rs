@@ -1,0 +1,521 @@
+//! The pages about messages.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use admin::{Message, reachable, track_type};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use futures::future::{self, join_all};
+use futures::stream::{self, StreamExt};
+use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteData};
+use protocol::message::MessageId;
+use serde::Serialize;
+
+use super::change::Change;
+use super::topics::route;
+use super::visit::{Problem, Visit, broken};
+use crate::answers::{LIST, Look, SEARCHES};
+use crate::pages::messages::{
+    self, Consumed, Found, MAX_CONTENT, MAX_FOUND, MAX_SEEN_TIME, SHOWN, Wanted,
+};
+
+/// Fields of the form that a kept search has. A relative time such as -1h stays relative.
+const SEARCH_FIELDS: [&str; 6] = ["topic", "id", "tag", "text", "from", "to"];
+/// Longest name of a kept search, in characters.
+const MAX_NAME: usize = 64;
+/// Groups whose progress is compared with a message.
+const MAX_GROUPS: usize = 50;
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Search {
+    topic: String,
+    /// Whether something was searched for.
+    done: bool,
+    /// Whether the messages are sent as they are found.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    streams: bool,
+    /// Searches that somebody has kept: names, and the parameters of this page.
+    kept: BTreeMap<String, String>,
+    #[serde(flatten)]
+    found: Found,
+}
+
+/// All readable queues of a topic, with the address of a broker.
+pub(super) fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
+    let brokers = route
+        .queue_datas
+        .iter()
+        .filter_map(|data| Some((data, reachable(route, &data.broker_name)?)));
+    brokers
+        .flat_map(|(data, address)| {
+            // Queues that producers no longer write to may still have messages.
+            let count = data.read_queue_nums.max(data.write_queue_nums);
+            (0..count).map(move |id| {
+                (
+                    MessageQueue::new(topic, &data.broker_name, id),
+                    address.clone(),
+                )
+            })
+        })
+        .collect()
+}
+
+/// Reads the newest messages as the parameters of the page say.
+pub(super) async fn find(
+    visit: &Visit,
+    route: &TopicRouteData,
+    topic: &str,
+) -> Result<Found, Problem> {
+    let wanted = wanted(visit)?;
+    Ok(messages::search(visit.cluster.admin(), &queues(route, topic), wanted).await)
+}
+
+fn wanted(visit: &Visit) -> Result<Wanted, Problem> {
+    let time = |name: &str, otherwise: i64| match visit.get(name) {
+        "" => Ok(otherwise),
+        text => visit.reader().parse(text).ok_or_else(Problem::no_time),
+    };
+    Ok(Wanted {
+        tag: visit.get("tag").to_owned(),
+        text: visit.get("text").to_owned(),
+        from_ms: time("from", 0)?,
+        to_ms: visit
+            .number("before")
+            .map_or_else(|| time("to", i64::MAX), Ok)?,
+        skip: visit.number("skip").unwrap_or(0),
+    })
+}
+
+pub(super) async fn search(visit: Visit) -> Response {
+    let topic = visit.get("topic").to_owned();
+    let kept = visit.cluster.look().searches().await.value;
+    let kept = kept.map(|kept| BTreeMap::clone(&kept)).unwrap_or_default();
+    if topic.is_empty() {
+        let page = Search {
+            kept,
+            ..Search::default()
+        };
+        return visit.show("messages.html", &page);
+    }
+    let route = match route(&visit.cluster.look(), &topic).await {
+        Ok(route) => route,
+        Err(problem) => return problem.show(&visit),
+    };
+    let found = match visit.get("id") {
+        "" if !visit.is_json() => {
+            return match wanted(&visit) {
+                Ok(wanted) => {
+                    let page = Search {
+                        streams: true,
+                        done: true,
+                        topic,
+                        kept,
+                        found: Found::default(),
+                    };
+                    as_they_come(visit, &route, page, wanted)
+                }
+                Err(problem) => problem.show(&visit),
+            };
+        }
+        "" => find(&visit, &route, &topic).await,
+        id => Ok(by_id(&visit, &route, &topic, id).await),
+    };
+    match found {
+        Ok(found) => visit.show(
+            "messages.html",
+            &Search {
+                topic,
+                done: true,
+                kept,
+                found,
+                streams: false,
+            },
+        ),
+        Err(problem) => problem.show(&visit),
+    }
+}
+
+/// Keeps the search of this page for all users under a name, or forgets the one with this name.
+pub(super) async fn keep(change: Change) -> Response {
+    let name = change.get("name");
+    if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
+        let why = "A name has 1 to 64 characters.";
+        return Problem::bad_request(why).show(&change.visit);
+    }
+    let admin = change.visit.cluster.admin();
+    let query: BTreeMap<_, _> = SEARCH_FIELDS
+        .iter()
+        .map(|field| (*field, change.get(field)))
+        .filter(|(_, value)| !value.is_empty())
+        .collect();
+    let done = if query.contains_key("topic") {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(&query)
+            .finish();
+        admin.put_kv(SEARCHES, name, &query).await
+    } else {
+        admin.delete_kv(SEARCHES, name).await
+    };
+    change.visit.cluster.changed("");
+    match done {
+        Ok(()) => change.visit.go(change.get("back")),
+        Err(error) => Problem::offline(&error.to_string()).show(&change.visit),
+    }
+}
+
+/// Sends the page while the search goes on: its beginning, then the messages as they are found with the number of those
+/// that were read, and its end. When the browser stops loading, the search is dropped.
+fn as_they_come(visit: Visit, route: &TopicRouteData, page: Search, wanted: Wanted) -> Response {
+    let begin = match visit.render("messages.html", &page) {
+        Ok(text) => text.split(MORE).next().unwrap_or_default().to_owned(),
+        Err(error) => return broken(&error),
+    };
+    let headers = visit.headers();
+    let running = Running {
+        queues: queues(route, &page.topic),
+        wanted,
+        search: None,
+        sent: 0,
+        page,
+        visit,
+    };
+    let parts = stream::unfold(Some(running), async |state| Some(state?.next().await));
+    let parts = stream::once(future::ready(begin)).chain(parts);
+    let body = Body::from_stream(parts.map(Ok::<_, Infallible>));
+    (headers, body).into_response()
+}
+
+/// Where the messages go in the page.
+const MORE: &str = "<!-- more -->";
+
+/// A search whose page is being sent.
+struct Running {
+    visit: Visit,
+    page: Search,
+    queues: Vec<(MessageQueue, String)>,
+    wanted: Wanted,
+    search: Option<messages::Search>,
+    /// Messages that were sent.
+    sent: usize,
+}
+
+/// What was found since the last part of the page.
+#[derive(Serialize)]
+struct News<'a> {
+    messages: &'a [messages::Row],
+    read: usize,
+    ends: bool,
+}
+
+impl Running {
+    /// The next part of the page, and the search if it goes on.
+    async fn next(mut self) -> (String, Option<Self>) {
+        let admin = self.visit.cluster.admin();
+        let ends = match &mut self.search {
+            Some(search) => !search.go_on(admin).await,
+            None => {
+                let wanted = self.wanted.clone();
+                let begun = messages::Search::begin(admin, &self.queues, wanted, MAX_SEEN_TIME);
+                self.search = Some(begun.await);
+                false
+            }
+        };
+        let found = self.search.as_ref().map(|search| &search.found);
+        let messages = found.map_or(&[][..], |found| &found.messages);
+        let news = News {
+            messages: messages.get(self.sent..).unwrap_or_default(),
+            read: found.map_or(0, |found| found.read),
+            ends,
+        };
+        let mut part = self.visit.render("found.html", &news);
+        self.sent = messages.len();
+        if ends {
+            self.page.found = self
+                .search
+                .take()
+                .map(|search| search.found)
+                .unwrap_or_default();
+            let whole = self.visit.render("messages.html", &self.page);
+            part = part.and_then(|part| {
+                let whole = whole?;
+                Ok(part + whole.split(MORE).nth(1).unwrap_or_default())
+            });
+        }
+        match part {
+            Ok(part) => (part, (!ends).then_some(self)),
+            Err(error) => {
+                tracing::error!("a page cannot be shown to its end: {error:?}");
+                (String::new(), None)
+            }
+        }
+    }
+}
+
+/// Messages with this unique id, offset id or key.
+async fn by_id(visit: &Visit, route: &TopicRouteData, topic: &str, id: &str) -> Found {
+    let admin = visit.cluster.admin();
+    let most = i32::try_from(MAX_FOUND).unwrap_or(i32::MAX);
+    let asked = route.broker_datas.iter().map(async |broker| {
+        let name = broker.broker_name.clone();
+        let Some(address) = reachable(route, &name) else {
+            return (name, Err(false));
+        };
+        let all = (0, i64::MAX);
+        let place = MessageId::parse(id).filter(|id| {
+            broker
+                .broker_addrs
+                .values()
+                .any(|known| *known == id.host.to_string())
+        });
+        let (unique, keyed, placed) = futures::join!(
+            admin.query_message(&address, topic, id, most, all, true),
+            admin.query_message(&address, topic, id, most, all, false),
+            async {
+                match place {
+                    Some(place) => admin
+                        .view_message(&place.host.to_string(), place.offset)
+                        .await
+                        .ok()
+                        .flatten(),
+                    None => None,
+                }
+            }
+        );
+        let found = match (unique, keyed) {
+            (Ok(unique), Ok(keyed)) => Ok(unique
+                .into_iter()
+                .chain(keyed)
+                .chain(placed.filter(|m| m.topic == topic))
+                .collect::<Vec<_>>()),
+            (Err(error), _) | (_, Err(error)) => Err(error.code().is_some()),
+        };
+        (name, found)
+    });
+    let mut result = Found {
+        end: "complete",
+        ..Found::default()
+    };
+    for (broker, found) in join_all(asked).await {
+        match found {
+            Ok(found) => result
+                .messages
+                .extend(found.iter().map(|message| messages::row(&broker, message))),
+            Err(refused) => result.missing.add(&broker, refused),
+        }
+    }
+    result.messages.sort_by_key(|row| {
+        (
+            std::cmp::Reverse(row.stored_ms),
+            row.broker.clone(),
+            row.queue_id,
+            row.queue_offset,
+        )
+    });
+    result
+        .messages
+        .dedup_by_key(|row| (row.broker.clone(), row.queue_id, row.queue_offset));
+    if result.messages.len() >= MAX_FOUND {
+        result.end = "most";
+    }
+    result.read = result.messages.len();
+    result
+}
+
+type Place = Path<(String, String, i32, i64)>;
+
+/// The message at a place in a queue.
+pub(super) async fn read(
+    visit: &Visit,
+    look: &Look,
+    (topic, broker, queue, offset): &(String, String, i32, i64),
+) -> Result<(TopicRouteData, Message), Problem> {
+    let route = route(look, topic).await?;
+    let address = reachable(&route, broker)
+        .ok_or_else(|| Problem::not_found(format!("{topic} is not on a broker {broker}.")))?;
+    let pulled = visit
+        .cluster
+        .admin()
+        .pull(&address, topic, *queue, *offset, 1)
+        .await;
+    let (found, _) =
+        pulled.map_err(|error| Problem::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    let message = found
+        .into_iter()
+        .find(|message| message.queue_offset == *offset);
+    let message = message.ok_or_else(|| {
+        Problem::not_found(
+            "There is no such message. It may be deleted, as it was older than the retention time.",
+        )
+    })?;
+    Ok((route, message))
+}
+
+pub(super) async fn one(Path(place): Place, visit: Visit) -> Response {
+    let look = visit.cluster.look();
+    let (route, message) = match read(&visit, &look, &place).await {
+        Ok(found) => found,
+        Err(problem) => return problem.show(&visit),
+    };
+    let broker = &place.1;
+    let address = reachable(&route, broker).unwrap_or_default();
+    let groups = look.groups_of(&message.topic).await;
+    let groups = groups.iter().take(MAX_GROUPS).map(async |group| {
+        let (members, progress) = futures::join!(
+            look.members(&address, group, LIST),
+            look.progress(&address, group, LIST)
+        );
+        Consumed {
+            group: group.clone(),
+            state: state(
+                &message,
+                broker,
+                members.value.as_deref(),
+                progress.value.as_deref().map(|progress| &progress.stats),
+            ),
+        }
+    });
+    let page = messages::Page {
+        groups: join_all(groups).await,
+        row: messages::row(broker, &message),
+        offset_id: message.msg_id.clone(),
+        physical_offset: message.physical_offset,
+        born_ms: message.born_timestamp,
+        born_host: message.born_host.to_string(),
+        store_host: message.store_host.to_string(),
+        body: messages::body(&message, visit.get("form"), SHOWN),
+        properties: message.properties,
+    };
+    visit.show("message.html", &page)
+}
+
+fn state(
+    message: &Message,
+    broker: &str,
+    members: Option<&Option<ConsumerConnection>>,
+    stats: Option<&ConsumeStats>,
+) -> &'static str {
+    let (Some(members), Some(stats)) = (members, stats) else {
+        return "UNKNOWN";
+    };
+    match members {
+        Some(members) => track_type(message, &[broker], members, stats),
+        None => {
+            // Nobody is connected, but the offsets still say what was consumed.
+            let offsets = stats.offset_table.get(&MessageQueue::new(
+                &message.topic,
+                broker,
+                message.queue_id,
+            ));
+            match offsets {
+                Some(offsets) if offsets.consumer_offset > message.queue_offset => "CONSUMED",
+                _ => "NOT_ONLINE",
+            }
+        }
+    }
+}
+
+/// The whole body as a file.
+pub(super) async fn content(Path(place): Place, visit: Visit) -> Response {
+    let message = match read(&visit, &visit.cluster.look(), &place).await {
+        Ok((_, message)) => message,
+        Err(problem) => return problem.show(&visit),
+    };
+    let body = match message.content(MAX_CONTENT) {
+        Ok(content) => content.into_owned(),
+        // Whoever can read it gets it as it is.
+        Err(_) => message.body.clone(),
+    };
+    let name = format!("attachment; filename=\"message-{}-{}\"", place.2, place.3);
+    let headers = [
+        (CONTENT_TYPE, "application/octet-stream".to_owned()),
+        (CONTENT_DISPOSITION, name),
+    ];
+    (headers, body).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use admin::Admin;
+    use axum::body::to_bytes;
+    use axum::extract::FromRequestParts;
+    use axum::http::Request;
+    use remoting::{ClientConfig, RemotingClient};
+
+    use super::super::sign_in::Sessions;
+    use super::super::visit::Templates;
+    use super::super::{App, Settings};
+    use super::*;
+    use crate::answers::Cluster;
+    use crate::pages::held;
+
+    async fn visit(address: &str) -> Visit {
+        let admin = Admin::new(RemotingClient::new(ClientConfig::default()), "");
+        let app = Arc::new(App {
+            cluster: Arc::new(Cluster::new(admin)),
+            settings: Settings::default(),
+            templates: Templates::new(),
+            token: String::new(),
+            local: true,
+            sessions: Sessions::default(),
+            by_proxy: super::super::proxy::Named::default(),
+        });
+        let request = Request::get(address).body(()).unwrap();
+        let Ok(visit) = Visit::from_request_parts(&mut request.into_parts().0, &app).await;
+        visit
+    }
+
+    #[tokio::test]
+    async fn what_is_not_known_is_not_called_absent() {
+        let visit = visit("/waiting").await;
+        let brokers = [
+            ("b-0".to_owned(), Err(false)),
+            ("b-1".to_owned(), Err(true)),
+        ];
+        let page = visit.render("waiting.html", &held::page(&brokers)).unwrap();
+        assert!(page.contains("No answer from b-0."), "{page}");
+        assert!(page.contains("Refused by b-1."), "{page}");
+        assert!(
+            !page.contains("None.") && !page.contains("no timers"),
+            "{page}"
+        );
+        // Both sums, and the transactions of each broker.
+        assert_eq!(page.matches(">?</span>").count(), 4, "{page}");
+    }
+
+    #[tokio::test]
+    async fn a_page_that_is_sent_in_parts_is_whole() {
+        let visit = visit("/messages?topic=orders").await;
+        let wanted = wanted(&visit).unwrap_or_default();
+        let route = TopicRouteData::default();
+        let page = Search {
+            streams: true,
+            done: true,
+            topic: "orders".to_owned(),
+            ..Search::default()
+        };
+        let answer = as_they_come(visit, &route, page, wanted);
+        let page = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+        let page = String::from_utf8(page.to_vec()).unwrap();
+        let parts = [
+            "<!doctype html>",
+            "<tbody>",
+            "0 messages were read so far.",
+            r#"<tr class="sofar"></tr>"#,
+            "</tbody>",
+            "0 messages were read. There are no more.",
+            "</html>",
+        ];
+        let places = parts.map(|part| {
+            let found = page.find(part);
+            found.unwrap_or_else(|| panic!("{part} is not in {page}"))
+        });
+        assert!(places.is_sorted(), "{page}");
+    }
+}

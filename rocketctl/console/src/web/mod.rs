@@ -1,0 +1,278 @@
+//! The web server. [`visit`] knows what a browser wants, [`sign_in`] who uses it, [`change`] checks requests that change
+//! something, and [`text`] has languages, numbers and times. The other modules have the pages.
+
+mod change;
+mod groups;
+mod letters;
+mod messages;
+mod overview;
+mod proxy;
+mod sign_in;
+mod text;
+mod topics;
+mod visit;
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use admin::{Admin, is_valid_name};
+use axum::Router;
+use axum::extract::Request;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+};
+use axum::http::{StatusCode, Uri};
+use axum::middleware::{map_request_with_state, map_response};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use tokio::net::TcpListener;
+
+pub use self::proxy::{HeaderName, IpNet, Proxy, network};
+use self::sign_in::Sessions;
+use self::visit::{AsJson, Prefix, Problem, Templates};
+use crate::answers::Cluster;
+
+/// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its dashboard.
+pub const DEFAULT_PORT: u16 = 8090;
+
+/// What the console may do.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// Whether pages may change the cluster. Otherwise they only show it.
+    pub allow_changes: bool,
+    /// Whether everybody has to sign in with a user of the brokers. Brokers then decide what a page shows and does.
+    pub sign_in: bool,
+    /// With `sign_in`: a proxy that says who has signed in there.
+    pub proxy: Option<Proxy>,
+    /// Names under which browsers reach a console that listens on a loopback address, besides `localhost`.
+    pub hosts: BTreeSet<String>,
+    /// The path below which a proxy serves the console, such as `/console`, for proxies that do not send
+    /// `X-Forwarded-Prefix`. Empty: the root. See [`is_path`].
+    pub path: String,
+}
+
+struct App {
+    cluster: Arc<Cluster>,
+    settings: Settings,
+    templates: Templates,
+    /// Only pages of this process know it, so other sites cannot send forms.
+    token: String,
+    /// Whether only this computer reaches the console.
+    local: bool,
+    sessions: Sessions,
+    by_proxy: proxy::Named,
+}
+
+/// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is that of each
+/// question.
+pub async fn serve(
+    listener: TcpListener,
+    admin: Admin,
+    settings: Settings,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let address = listener.local_addr()?;
+    let app = Arc::new(App {
+        cluster: Arc::new(Cluster::new(admin)),
+        settings,
+        templates: Templates::new(),
+        token: token()?,
+        local: address.ip().is_loopback(),
+        sessions: Sessions::default(),
+        by_proxy: proxy::Named::default(),
+    });
+    let server = axum::serve(
+        listener,
+        router(app).into_make_service_with_connect_info::<SocketAddr>(),
+    );
+    // Open connections of browsers do not delay the end.
+    tokio::select! {
+        served = server => served,
+        () = stop => Ok(()),
+    }
+}
+
+fn token() -> io::Result<String> {
+    let mut bytes = [0_u8; 16];
+    getrandom::fill(&mut bytes).map_err(io::Error::other)?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn router(app: Arc<App>) -> Router {
+    let pages = Router::new()
+        .route("/", get(overview::cluster))
+        .route("/clients", get(overview::clients))
+        .route("/waiting", get(overview::waiting))
+        .route("/topics", get(topics::list).post(topics::create))
+        .route("/topics/{topic}", get(topics::one))
+        .route(
+            "/topics/{topic}/delete",
+            get(topics::before_delete).post(topics::delete),
+        )
+        .route("/topics/{topic}/settings", post(topics::change))
+        .route("/topics/{topic}/send", post(topics::send))
+        .route("/groups", get(groups::list))
+        .route("/groups/{group}", get(groups::one))
+        .route(
+            "/groups/{group}/reset",
+            get(groups::before_reset).post(groups::reset),
+        )
+        .route("/messages", get(messages::search).post(messages::keep))
+        .route(
+            "/messages/{topic}/{broker}/{queue}/{offset}",
+            get(messages::one),
+        )
+        .route(
+            "/messages/{topic}/{broker}/{queue}/{offset}/body",
+            get(messages::content),
+        )
+        .route("/letters", get(letters::list))
+        .route("/letters/{group}", get(letters::one).post(letters::resend))
+        .fallback(visit::no_page)
+        .layer(map_request_with_state(app.clone(), sign_in::check))
+        .route("/sign-in", get(sign_in::page).post(sign_in::enter))
+        .route("/sign-out", post(sign_in::leave))
+        .route("/assets/{name}", get(asset))
+        .route("/livez", get(async || "ok\n"))
+        .with_state(app.clone());
+    // The outer router changes paths before the inner one looks at them.
+    Router::new()
+        .fallback_service(pages)
+        .layer(map_request_with_state(app, arrive))
+        .layer(map_response(protect))
+}
+
+/// Checks the host name, and takes the prefix and `.json` off the path.
+async fn arrive(
+    app: axum::extract::State<Arc<App>>,
+    mut request: Request,
+) -> Result<Request, Response> {
+    let header = |name: HeaderName| request.headers().get(name)?.to_str().ok();
+    if app.local && !is_local(header(HOST).unwrap_or_default(), &app.settings.hosts) {
+        // Otherwise any web site could read the pages, through a name of its own for this computer.
+        let text = "This host name is not known. Start the console with --host NAME to use it.\n";
+        return Err((StatusCode::MISDIRECTED_REQUEST, text).into_response());
+    }
+    let prefix = header(HeaderName::from_static("x-forwarded-prefix"));
+    let prefix = prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
+    let prefix = prefix
+        .filter(|prefix| is_path(prefix))
+        .unwrap_or_else(|| app.settings.path.clone());
+    let path = request.uri().path();
+    // Some proxies leave the prefix in the path.
+    let rest = path
+        .strip_prefix(&prefix)
+        .filter(|rest| rest.starts_with('/') || rest.is_empty());
+    let path = rest.unwrap_or(path);
+    let (path, json) = match path.strip_suffix(".json") {
+        Some("/cluster") => ("/", true),
+        Some(path) => (path, true),
+        None => (path, false),
+    };
+    let path = if path.is_empty() { "/" } else { path };
+    let target = match request.uri().query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    let uri: Uri = target
+        .parse()
+        .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
+    *request.uri_mut() = uri;
+    request.extensions_mut().insert(Prefix(prefix));
+    request.extensions_mut().insert(AsJson(json));
+    Ok(request)
+}
+
+/// Whether the console can be served below this path. It becomes a part of all links, so it must be a plain one.
+pub fn is_path(text: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/-_.~".contains(c);
+    text.starts_with('/') && !text.contains("//") && text.chars().all(plain)
+}
+
+fn is_local(host: &str, known: &BTreeSet<String>) -> bool {
+    if host.parse::<SocketAddr>().is_ok()
+        || host
+            .trim_matches(['[', ']'])
+            .parse::<std::net::IpAddr>()
+            .is_ok()
+    {
+        return true;
+    }
+    let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+    name == "localhost" || name.ends_with(".localhost") || known.contains(name)
+}
+
+/// Headers of all answers: nothing but the console's own files is loaded, and no other site shows its pages in a frame.
+async fn protect(mut response: Response) -> Response {
+    const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
+    let headers = response.headers_mut();
+    for (name, value) in [
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_FRAME_OPTIONS, "DENY"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "same-origin"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers
+        .entry(CACHE_CONTROL)
+        .or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+/// In a debug build, the file on the disk if it is there, so that changes of a template or a style show at once.
+fn current(_path: &str, embedded: &'static [u8]) -> std::borrow::Cow<'static, [u8]> {
+    #[cfg(debug_assertions)]
+    if let Ok(bytes) = std::fs::read(format!("{}/{_path}", env!("CARGO_MANIFEST_DIR"))) {
+        return bytes.into();
+    }
+    embedded.into()
+}
+
+async fn asset(axum::extract::Path(name): axum::extract::Path<String>) -> Response {
+    let (kind, bytes): (&str, &'static [u8]) = match name.as_str() {
+        "console.css" => ("text/css", include_bytes!("../../assets/console.css")),
+        "console.js" => ("text/javascript", include_bytes!("../../assets/console.js")),
+        "stop.js" => ("text/javascript", include_bytes!("../../assets/stop.js")),
+        "icon.svg" => ("image/svg+xml", include_bytes!("../../assets/icon.svg")),
+        _ => return StatusCode::NOT_FOUND.into_response(),
+    };
+    let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
+    (headers, current(&format!("assets/{name}"), bytes)).into_response()
+}
+
+fn check_name(name: &str) -> Result<(), Problem> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(Problem::bad_request(
+        "A name has 1 to 127 letters, digits, '-', '_', '%' or '|'.",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_and_prefixes() {
+        let known = BTreeSet::from(["laptop".to_owned()]);
+        for host in [
+            "127.0.0.1:8090",
+            "localhost:8090",
+            "[::1]:8090",
+            "[::1]",
+            "laptop:1",
+        ] {
+            assert!(is_local(host, &known), "{host}");
+        }
+        for host in ["", "evil.example:8090", "localhost.evil.example"] {
+            assert!(!is_local(host, &known), "{host}");
+        }
+        assert!(is_path("/a/mq-1") && !is_path("//evil.example") && !is_path("/\"><script>"));
+    }
+}

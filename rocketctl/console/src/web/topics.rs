@@ -1,0 +1,412 @@
+//! The pages about topics.
+
+use std::collections::BTreeMap;
+
+use admin::{Admin, publish_queues, reachable, send_to, unique_id};
+use axum::extract::Path;
+use axum::response::Response;
+use futures::future::join_all;
+use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicStatsTable};
+use protocol::message::{property, push_property};
+use serde::Serialize;
+
+use super::change::{Change, Outcome, Results};
+use super::check_name;
+use super::visit::{Problem, Visit};
+use crate::answers::{CLOSE, Known, LIST, Look};
+use crate::pages::{Kind, topics};
+
+/// The producer group of test messages.
+pub(super) const PRODUCER: &str = "console_producer";
+const MAX_QUEUES: i32 = 1024;
+
+/// The statistics of a topic, by broker name.
+pub(super) async fn stats(
+    look: &Look,
+    route: &TopicRouteData,
+    topic: &str,
+    fresh: std::time::Duration,
+) -> BTreeMap<String, Known<TopicStatsTable>> {
+    let asked = route.queue_datas.iter().map(async |data| {
+        let known = match reachable(route, &data.broker_name) {
+            Some(address) => look.topic_stats(&address, topic, fresh).await,
+            None => Known::default(),
+        };
+        (data.broker_name.clone(), known)
+    });
+    join_all(asked).await.into_iter().collect()
+}
+
+pub(super) async fn list(visit: Visit) -> Response {
+    let look = visit.cluster.look();
+    let (known, table) = futures::join!(look.topics(), look.table());
+    let Some(names) = known.value else {
+        return Problem::offline(&known.failure.unwrap_or_default()).show(&visit);
+    };
+    let kind = match visit.get("kind") {
+        "retry" => "retry",
+        "deadLetters" => "deadLetters",
+        "system" => "system",
+        _ => "normal",
+    };
+    // Each cluster and each broker has a topic with its name.
+    let of_brokers = |name: &String| {
+        table.value.as_ref().is_some_and(|table| {
+            table.cluster_addr_table.contains_key(name)
+                || table.broker_addr_table.contains_key(name)
+        })
+    };
+    let is_wanted = |name: &&String| {
+        let of_name = match Kind::of(name) {
+            Kind::Normal if of_brokers(name) => "system",
+            Kind::Normal => "normal",
+            Kind::Retry => "retry",
+            Kind::DeadLetters => "deadLetters",
+            Kind::System => "system",
+        };
+        of_name == kind
+    };
+    let names = names.iter().filter(is_wanted).cloned();
+    let paged = visit.cut(names);
+    let rows = paged.names.iter().map(async |name| {
+        let route = look.route(name).await.value;
+        let route = route.and_then(|route| (*route).clone()).unwrap_or_default();
+        let stats = stats(&look, &route, name, LIST).await;
+        topics::Row {
+            name: name.clone(),
+            kind: Kind::of(name),
+            queues: route
+                .queue_datas
+                .iter()
+                .map(|data| usize::try_from(data.write_queue_nums).unwrap_or(0))
+                .sum(),
+            sums: topics::sums(
+                route.queue_datas.iter().map(|data| &data.broker_name),
+                &stats,
+            ),
+        }
+    });
+    let page = topics::List {
+        topics: join_all(rows).await,
+        kind,
+        paged,
+    };
+    visit.show("topics.html", &page)
+}
+
+/// The route of a topic, or the page that says why there is none.
+pub(super) async fn route(look: &Look, topic: &str) -> Result<TopicRouteData, Problem> {
+    check_name(topic)?;
+    let known = look.route(topic).await;
+    match known.value.as_deref() {
+        Some(Some(route)) => Ok(route.clone()),
+        Some(None) => Err(Problem::not_found(format!(
+            "No broker has the topic {topic}."
+        ))),
+        None => Err(Problem::offline(&known.failure.unwrap_or_default())),
+    }
+}
+
+async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, Problem> {
+    let route = route(look, name).await?;
+    let configs = join_all(route.queue_datas.iter().map(async |data| {
+        let address = reachable(&route, &data.broker_name);
+        let config = match &address {
+            Some(address) => look.topic_config(address, name).await.value,
+            None => None,
+        };
+        topics::OnBroker {
+            broker: data.broker_name.clone(),
+            address,
+            read_queues: data.read_queue_nums,
+            write_queues: data.write_queue_nums,
+            perm: admin::perm_text(data.perm),
+            config: config.and_then(|config| (*config).clone()),
+        }
+    }));
+    let (stats, configs, groups) = futures::join!(
+        stats(look, &route, name, CLOSE),
+        configs,
+        look.groups_of(name)
+    );
+    let group = match visit.get("group") {
+        "" => groups.first().cloned(),
+        chosen => groups.get(chosen).cloned(),
+    };
+    let mut behind = BTreeMap::new();
+    if let Some(group) = &group {
+        let addresses = configs.iter().filter_map(|config| config.address.as_ref());
+        let asked = addresses.map(|address| look.progress(address, group, CLOSE));
+        for progress in join_all(asked)
+            .await
+            .iter()
+            .filter_map(|known| known.value.as_ref())
+        {
+            let offsets = progress.stats.offset_table.iter();
+            behind.extend(offsets.map(|(queue, o)| (queue.clone(), o.lag())));
+        }
+    }
+    let queues = topics::queues(&stats, &behind);
+    let kind = Kind::of(name);
+    Ok(topics::Topic {
+        name: name.to_owned(),
+        kind,
+        sums: topics::sums(
+            route.queue_datas.iter().map(|data| &data.broker_name),
+            &stats,
+        ),
+        hot: topics::hot(&queues),
+        brokers: configs,
+        queues,
+        groups: groups.into_iter().collect(),
+        group,
+        sendable: kind == Kind::Normal,
+    })
+}
+
+pub(super) async fn one(Path(name): Path<String>, visit: Visit) -> Response {
+    match page(&visit, &visit.cluster.look(), &name).await {
+        Ok(page) => visit.show("topic.html", &page),
+        Err(problem) => problem.show(&visit),
+    }
+}
+
+/// What a deletion destroys.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Loss {
+    #[serde(flatten)]
+    topic: topics::Topic,
+    /// Messages that some group has not consumed yet, by group.
+    unconsumed: Vec<(String, Option<i64>)>,
+}
+
+pub(super) async fn before_delete(Path(name): Path<String>, visit: Visit) -> Response {
+    let look = visit.cluster.look();
+    let topic = match page(&visit, &look, &name).await {
+        Ok(topic) => topic,
+        Err(problem) => return problem.show(&visit),
+    };
+    let unconsumed = topic.groups.iter().map(async |group| {
+        let addresses = topic
+            .brokers
+            .iter()
+            .filter_map(|broker| broker.address.as_ref());
+        let known = join_all(addresses.map(|address| look.progress(address, group, CLOSE))).await;
+        let behind = known.iter().map(|known| {
+            let offsets = known.value.as_ref()?.stats.offset_table.iter();
+            let of_topic = offsets.filter(|(queue, _)| queue.topic == name);
+            Some(of_topic.map(|(_, o)| o.lag()).sum::<i64>())
+        });
+        (group.clone(), behind.sum())
+    });
+    let unconsumed = join_all(unconsumed).await;
+    visit.show("delete.html", &Loss { topic, unconsumed })
+}
+
+pub(super) async fn delete(Path(name): Path<String>, change: Change) -> Response {
+    if change.get("name") != name {
+        return Problem::bad_request("Type the name of the topic to delete it.")
+            .show(&change.visit);
+    }
+    let (look, admin) = (change.visit.cluster.look(), change.visit.cluster.admin());
+    let masters = match look.masters().await {
+        Ok(masters) => masters,
+        Err(why) => return Problem::offline(&why).show(&change.visit),
+    };
+    // The brokers come first, because a broker that still has the topic would register it again.
+    let deleted = masters.iter().map(async |(broker, address)| {
+        let result = admin.delete_topic_in_broker(address, &name).await;
+        Outcome::new(broker, result.map(|()| String::new()))
+    });
+    let mut results = join_all(deleted).await;
+    if results.iter().all(|result| result.done) {
+        let result = admin.delete_topic_in_name_servers(&name, None).await;
+        results.push(Outcome::new("name servers", result.map(|()| String::new())));
+    }
+    change.visit.cluster.changed(&name);
+    change.results(&Results::new(
+        "Delete topic",
+        &name,
+        "/topics".to_owned(),
+        results,
+    ))
+}
+
+/// The settings in a form.
+fn settings(change: &Change, name: &str) -> Result<TopicConfig, Problem> {
+    let queues = change
+        .number::<i32>("queues")
+        .filter(|queues| (1..=MAX_QUEUES).contains(queues));
+    let Some(queues) = queues else {
+        return Err(Problem::bad_request(format!(
+            "A topic has 1 to {MAX_QUEUES} queues on each broker."
+        )));
+    };
+    let perm = match change.get("perm") {
+        "r" => PERM_READ,
+        "w" => PERM_WRITE,
+        _ => PERM_READ | PERM_WRITE,
+    };
+    Ok(TopicConfig::new(name, queues, perm))
+}
+
+pub(super) async fn create(change: Change) -> Response {
+    let name = change.get("name").to_owned();
+    let config = match check_name(&name).and_then(|()| settings(&change, &name)) {
+        Ok(config) => config,
+        Err(problem) => return problem.show(&change.visit),
+    };
+    let look = change.visit.cluster.look();
+    let masters = match look.masters().await {
+        Ok(masters) => masters,
+        Err(why) => return Problem::offline(&why).show(&change.visit),
+    };
+    // Creating a topic again would change its settings unasked.
+    if look
+        .topics()
+        .await
+        .value
+        .is_some_and(|topics| topics.contains(&name))
+    {
+        return Problem::new(
+            axum::http::StatusCode::CONFLICT,
+            format!("The topic {name} exists already."),
+        )
+        .show(&change.visit);
+    }
+    let mut config = config;
+    if let kind @ ("FIFO" | "DELAY" | "TRANSACTION") = change.get("type") {
+        let attributes = &mut config.attributes;
+        attributes.insert("message.type".to_owned(), kind.to_owned());
+    }
+    let admin = change.visit.cluster.admin();
+    let created = masters.iter().map(async |(broker, address)| {
+        let result = admin.create_topic(address, &config).await;
+        Outcome::new(broker, result.map(|()| String::new()))
+    });
+    let results = join_all(created).await;
+    change.visit.cluster.changed(&name);
+    change.results(&Results::new(
+        "Create topic",
+        &name,
+        format!("/topics/{}", encoded(&name)),
+        results,
+    ))
+}
+
+pub(super) async fn change(Path(name): Path<String>, change: Change) -> Response {
+    let wanted = match settings(&change, &name) {
+        Ok(config) => config,
+        Err(problem) => return problem.show(&change.visit),
+    };
+    let look = change.visit.cluster.look();
+    let route = match route(&look, &name).await {
+        Ok(route) => route,
+        Err(problem) => return problem.show(&change.visit),
+    };
+    let admin = change.visit.cluster.admin();
+    let changed = route.queue_datas.iter().map(async |data| {
+        let result = change_on(admin, &route, &data.broker_name, &wanted).await;
+        Outcome::new(&data.broker_name, result.map(|()| String::new()))
+    });
+    let results = join_all(changed).await;
+    change.visit.cluster.changed(&name);
+    change.results(&Results::new(
+        "Change topic",
+        &name,
+        format!("/topics/{}", encoded(&name)),
+        results,
+    ))
+}
+
+/// Keeps what the form does not show, such as the order and the attributes.
+async fn change_on(
+    admin: &Admin,
+    route: &TopicRouteData,
+    broker: &str,
+    wanted: &TopicConfig,
+) -> Result<(), String> {
+    let address = reachable(route, broker).ok_or("The broker has no address.")?;
+    let now = admin.topic_config(&address, &wanted.topic_name).await;
+    let now = now
+        .map_err(|error| error.to_string())?
+        .ok_or("The broker does not have the topic.")?;
+    let config = TopicConfig {
+        // Otherwise messages in the other queues could not be consumed any more.
+        read_queue_nums: now.read_queue_nums.max(wanted.read_queue_nums),
+        write_queue_nums: wanted.write_queue_nums,
+        perm: wanted.perm,
+        ..now
+    };
+    admin
+        .change_topic(&address, &config, None)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+pub(super) async fn send(Path(name): Path<String>, change: Change) -> Response {
+    let look = change.visit.cluster.look();
+    let route = match route(&look, &name).await {
+        Ok(route) => route,
+        Err(problem) => return problem.show(&change.visit),
+    };
+    let queues = publish_queues(&route, &name);
+    let now = u64::try_from(crate::answers::now_ms()).unwrap_or(0);
+    let Some((queue, address)) =
+        queues.get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
+    else {
+        return Problem::bad_request("No master has a writable queue for this topic.")
+            .show(&change.visit);
+    };
+    let mut properties = Vec::new();
+    for (name, value) in [
+        (property::TAGS, change.get("tag")),
+        (property::KEYS, change.get("keys")),
+    ] {
+        if !value.is_empty() {
+            push_property(&mut properties, name, value.as_bytes());
+        }
+    }
+    push_property(
+        &mut properties,
+        property::UNIQ_KEY,
+        unique_id(now).as_bytes(),
+    );
+    push_property(&mut properties, property::WAIT, b"true");
+    let body = change.get("body").as_bytes();
+    let sent = send_to(
+        change.visit.cluster.admin(),
+        PRODUCER,
+        queue,
+        address,
+        &properties,
+        body,
+    )
+    .await;
+    let mut back = format!("/topics/{}", encoded(&name));
+    if let Ok(sent) = &sent {
+        back = format!(
+            "/messages/{}/{}/{}/{}",
+            encoded(&name),
+            encoded(&queue.broker_name),
+            sent.stored.queue_id,
+            sent.stored.queue_offset
+        );
+    }
+    let result = sent.map(|sent| format!("{}, offset {}", sent.status, sent.stored.queue_offset));
+    let target = format!("{} {}", queue.broker_name, queue.queue_id);
+    change.results(&Results::new(
+        "Send message",
+        &name,
+        back,
+        vec![Outcome::new(target, result)],
+    ))
+}
+
+/// A name as a part of an address.
+pub(super) fn encoded(name: &str) -> String {
+    form_urlencoded::byte_serialize(name.as_bytes())
+        .collect::<String>()
+        .replace('+', "%20")
+}
