@@ -8,42 +8,42 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remoting::server::{self, ServerConfig};
-use remoting::{Tls, http};
-use store::{Arrival, Clock, Disk, RealDisk, Store, SystemClock, Watermarks};
+use remoting::{TlsContext, http};
+use store::{Clock, Disk, MessageArrival, MessageStore, RealDisk, SystemClock, Watermarks};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::State;
+use crate::BrokerState;
 use crate::access::plain::{self, PlainAcl};
 use crate::access::users::User;
-use crate::ack::{AckTable, AnswerWriter};
+use crate::ack::{AckTable, SendResponseEncoder};
 use crate::acting_master::ActingMaster;
-use crate::agreement::{Agreement, OwnFiles};
-use crate::config::{BrokerRole, Settings};
-use crate::config_file::{self, Saver};
-use crate::context::Context;
-use crate::delivery::{Delivery, Target};
+use crate::committer::{LocalFileCommitter, MetadataCommitter};
+use crate::config::{BrokerRole, BrokerSettings};
+use crate::config_file::{self, ConfigFileWriter};
+use crate::context::AdminContext;
+use crate::delivery::{DeliveryTarget, DueMessageDeliverer};
 use crate::dledger;
-use crate::dledger::service::Group;
-use crate::dledger::tables::{self, GroupTables};
-use crate::duties::Duties;
+use crate::dledger::metadata::{self, ReplicatedMetadata};
+use crate::dledger::service::DLedgerHandle;
 use crate::gateway;
-use crate::ha::{self, Ha};
-use crate::http::Status;
-use crate::messaging::compaction::Compaction;
-use crate::messaging::{pull, turn};
+use crate::ha::{self, HaService};
+use crate::http::ProbeState;
+use crate::master_services::MasterServices;
+use crate::messaging::compaction::CompactionService;
+use crate::messaging::{group_commit, pull};
 use crate::node::store_config::store_config;
-use crate::node::{Node, Parts, Phase};
+use crate::node::{BrokerNode, BrokerNodeParts, LifecyclePhase};
 use crate::offset::ConsumerOffsetManager;
-use crate::processor::{self, FrontDoor, Guard};
+use crate::processor::{self, Authorizer, RequestDispatcher};
 use crate::registrar::Registrar;
 use crate::registration;
 use crate::request_mode::MessageRequestModeManager;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::schedule::{DelayLevels, ScheduleMessageService};
 use crate::slave;
-use crate::state::Metadata;
+use crate::state::BrokerMetadata;
 use crate::stats::BrokerStatsManager;
 use crate::subscription::SubscriptionGroupManager;
 use crate::timers::{TimerMessageService, TimerSettings};
@@ -51,19 +51,19 @@ use crate::topic::TopicConfigManager;
 use crate::users::UserManager;
 
 /// The fast port is the main port minus this.
-const FAST_PORT_BELOW: u16 = 2;
+const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
 /// If more sends than this wait for the log, a worker thread answers them, so that the store's thread can continue to
 /// write or flush.
-const ANSWERED_INLINE: usize = 8;
+const MAX_INLINE_ACKS: usize = 8;
 /// Limit of pulls that are answered directly when a batch of messages arrives; further ones are answered on another
 /// thread.
-const WOKEN_INLINE: usize = 64;
+const MAX_INLINE_WAKEUPS: usize = 64;
 /// Interval of small periodic work: statistics, timeouts of flushes.
 const TICK: Duration = Duration::from_secs(1);
 /// While the disk is slow, answers of sends that wait for no flush are delayed for at most this long. Clients give up
 /// after 3 s.
-const HELD_AT_MOST: Duration = Duration::from_secs(1);
-const EXPIRE_CLIENTS_EVERY: Duration = Duration::from_secs(10);
+const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
+const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that leaves more output than this unread is no longer read from.
 const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 
@@ -72,7 +72,7 @@ const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 pub enum StartError {
     /// The configuration cannot be used.
     #[error(transparent)]
-    Config(#[from] crate::config::Error),
+    Config(#[from] crate::config::ConfigError),
     /// A port is in use, or needs more permissions.
     #[error("cannot listen on {address}")]
     Bind {
@@ -84,28 +84,28 @@ pub enum StartError {
     },
     /// The store cannot be opened: it is in use, not writable, damaged, or of an unsupported kind.
     #[error(transparent)]
-    Store(#[from] store::Error),
+    Store(#[from] store::StoreError),
     /// A file below `config` cannot be read.
     #[error(transparent)]
-    ConfigFile(#[from] config_file::Error),
+    ConfigFile(#[from] config_file::ConfigFileError),
     /// The dledger member cannot start.
     #[error("the member of the dledger group cannot start")]
     Group(#[source] io::Error),
     /// The settings of TLS, or a certificate, cannot be used.
     #[error(transparent)]
-    Tls(#[from] remoting::tls::Error),
+    Tls(#[from] remoting::tls::TlsSetupError),
     /// The files with accounts cannot be used.
     #[error(transparent)]
-    Acl(#[from] plain::Error),
+    Acl(#[from] plain::PlainAclError),
     /// A thread cannot be started.
     #[error("cannot start a thread")]
     Thread(#[source] io::Error),
 }
 
 /// The accounts in the files of this folder, as users.
-fn migrated_users(folder: &Path) -> Result<Vec<User>, plain::Error> {
+fn migrated_users(folder: &Path) -> Result<Vec<User>, plain::PlainAclError> {
     let mut users = Vec::new();
-    for account in plain::written_accounts(folder)? {
+    for account in plain::raw_accounts(folder)? {
         match User::migrated(&account) {
             Ok(user) => users.push(user),
             Err(reason) => {
@@ -117,7 +117,7 @@ fn migrated_users(folder: &Path) -> Result<Vec<User>, plain::Error> {
     Ok(users)
 }
 
-fn warn_of_lost_topics(state: &State) {
+fn warn_of_lost_topics(state: &BrokerState) {
     let lost = state.topics_without_settings();
     if let Some(first) = lost.first() {
         tracing::warn!(
@@ -130,27 +130,27 @@ fn warn_of_lost_topics(state: &State) {
 /// A running broker.
 pub struct Broker {
     /// The state that all parts share.
-    pub state: Arc<State>,
-    context: Arc<Context>,
-    ha: Arc<Ha>,
-    status: Arc<Status>,
+    pub state: Arc<BrokerState>,
+    context: Arc<AdminContext>,
+    ha: Arc<HaService>,
+    status: Arc<ProbeState>,
     stop: CancellationToken,
-    duties: Duties,
+    duties: MasterServices,
     acting_master: Arc<ActingMaster>,
-    compaction: Arc<Compaction>,
+    compaction: Arc<CompactionService>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
 }
 
 impl Broker {
     /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it registers right after.
-    pub async fn start(settings: Settings) -> Result<Arc<Self>, StartError> {
+    pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, StartError> {
         Self::start_with_clock(settings, Arc::new(SystemClock)).await
     }
 
     /// The same with another clock.
     pub async fn start_with_clock(
-        settings: Settings,
+        settings: BrokerSettings,
         clock: Arc<dyn Clock>,
     ) -> Result<Arc<Self>, StartError> {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
@@ -158,7 +158,7 @@ impl Broker {
 
     /// The same with other file operations, so that tests can make them fail.
     pub async fn start_on_disk(
-        settings: Settings,
+        settings: BrokerSettings,
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<Self>, StartError> {
@@ -173,11 +173,11 @@ impl Broker {
         }
         // With both, the accounts become users.
         let acl = match raw.acl_enable && !raw.authentication_enabled {
-            true => Some(Arc::new(PlainAcl::open(&settings.acl_folder())?)),
+            true => Some(Arc::new(PlainAcl::open(&settings.acl_dir())?)),
             false => None,
         };
         let migrated = match settings.raw.migrate_auth_from_v1_enabled {
-            true => migrated_users(&settings.acl_folder())?,
+            true => migrated_users(&settings.acl_dir())?,
             false => Vec::new(),
         };
         let raw = settings.raw.clone();
@@ -185,7 +185,7 @@ impl Broker {
         let (listener, listen_address) = bind(at(raw.listen_port))?;
         let fast = match raw.listen_port {
             0 => None,
-            port => Some(bind(at(port - FAST_PORT_BELOW))?.0),
+            port => Some(bind(at(port - VIP_CHANNEL_PORT_OFFSET))?.0),
         };
         // Without the port for clients inside, nobody could tell where the others are.
         let outside = match raw.grpc_server_port {
@@ -198,15 +198,15 @@ impl Broker {
                 for_grpc.push((bind(at(port))?.0, is_outside));
             }
         }
-        let replication = ha::Listener::bind(&settings, listen_address.port())
+        let replication = ha::HaListener::bind(&settings, listen_address.port())
             .map_err(|(address, source)| StartError::Bind { address, source })?;
-        let status = Arc::new(Status::default());
+        let status = Arc::new(ProbeState::default());
         let http = match raw.http_port {
             0 => None,
             port => {
                 let (address, health) = (at(port), Arc::clone(&status) as _);
                 if settings.http_port_by_default {
-                    http::serve_by_default(address, health)
+                    http::serve_on_default_port(address, health)
                 } else {
                     let served = http::serve(address, health);
                     Some(served.map_err(|source| StartError::Bind { address, source })?)
@@ -221,14 +221,14 @@ impl Broker {
             let address = SocketAddr::new(settings.bind_address, group.port);
             let ready = dledger::service::prepare(group, folder.clone(), address)
                 .map_err(|source| StartError::Bind { address, source })?;
-            store_config.frames = Some(store::FrameConfig {
+            store_config.frames = Some(store::RaftLogConfig {
                 committed: ready.committed,
             });
             prepared = Some(ready);
         }
         let store_clock = Arc::clone(&clock);
         let opened = tokio::task::spawn_blocking(move || {
-            Store::open_with_disk(store_config, store_clock, disk)
+            MessageStore::open_with_disk(store_config, store_clock, disk)
         });
         let opened = opened.await;
         let store = match opened {
@@ -237,13 +237,13 @@ impl Broker {
         };
         let tables = prepared.as_ref().map(|prepared| {
             let config = settings.root.join("config");
-            let files = tables::Files {
+            let files = metadata::MetadataFiles {
                 folder: prepared.folder.clone(),
                 topics: config.join("topics.json"),
                 groups: config.join("subscriptionGroup.json"),
                 users: config.join("users.json"),
             };
-            GroupTables::new(Arc::clone(&store), files, prepared.tables)
+            ReplicatedMetadata::new(Arc::clone(&store), files, prepared.tables)
         });
         let (opened, status_of) = (Arc::clone(&store), Arc::clone(&status));
         let built = build(
@@ -263,9 +263,9 @@ impl Broker {
                 return Err(error);
             }
         };
-        let duties = Duties::new(&state);
+        let duties = MasterServices::new(&state);
         let broker = Arc::new(Self {
-            context: Arc::new(Context {
+            context: Arc::new(AdminContext {
                 state: Arc::clone(&state),
                 group: OnceLock::new(),
                 status: status_of,
@@ -275,7 +275,7 @@ impl Broker {
             stop: CancellationToken::new(),
             acting_master: Arc::new(ActingMaster::new(&state, duties.clone())),
             duties,
-            compaction: Arc::new(Compaction::new(&state)),
+            compaction: Arc::new(CompactionService::new(&state)),
             tasks: Mutex::default(),
             threads: Mutex::default(),
             state,
@@ -296,11 +296,12 @@ impl Broker {
         ha::start(state, &broker.ha, replication).map_err(StartError::Thread)?;
         let thread = slave::start(state, broker.stop.clone()).map_err(StartError::Thread)?;
         broker.threads.lock().push(thread);
-        broker.play_role()?;
+        broker.follow_role_changes()?;
         if let (Some(prepared), Some(tables), Some(group)) =
             (prepared, tables, state.node.settings.dledger.clone())
         {
-            let group = Group::start(state, prepared, group, tables).map_err(StartError::Group)?;
+            let group =
+                DLedgerHandle::start(state, prepared, group, tables).map_err(StartError::Group)?;
             let _ = broker.context.group.set(group);
         }
         broker.add_missing_users(migrated);
@@ -316,28 +317,28 @@ impl Broker {
             ));
         }
         for (listener, is_outside) in for_grpc {
-            let door = FrontDoor {
+            let door = RequestDispatcher {
                 context: Arc::clone(&broker.context),
-                guard: Guard::of(state),
-                fast: false,
-                within: true,
+                authorizer: Authorizer::of(state),
+                vip_channel: false,
+                in_process: true,
             };
             let stop = broker.stop.clone();
             broker.spawn(gateway::serve(Arc::new(door), listener, is_outside, stop));
         }
         broker.spawn_duties();
-        state.node.enter(Phase::Running);
+        state.node.enter(LifecyclePhase::Running);
         Ok(broker)
     }
 
     /// The answer of `/readyz`: ready if the broker is registered with a name server and writable, or else the reason.
     pub fn ready(&self) -> Result<(), String> {
-        http::Health::ready(&*self.status)
+        http::HealthCheck::ready(&*self.status)
     }
 
     /// The answer of `/metrics`.
     pub fn metrics(&self) -> String {
-        http::Health::metrics(&*self.status)
+        http::HealthCheck::metrics(&*self.status)
     }
 
     fn listen_to_store(&self) {
@@ -347,24 +348,24 @@ impl Broker {
             if let Some(state) = weak.upgrade() {
                 let (topic, queue_id) = (queue.topic(), queue.queue_id());
                 let offsets = &state.metadata.offsets;
-                offsets.queue_ends(topic, queue_id, queue.end_offset());
+                offsets.report_queue_end(topic, queue_id, queue.end_offset());
             }
         }));
         let weak = Arc::downgrade(&self.state);
         store.on_arrival(Box::new(move |arrivals| {
             if let Some(state) = weak.upgrade() {
-                arrived(&state, arrivals);
+                on_messages_arrived(&state, arrivals);
             }
         }));
         let weak = Arc::downgrade(&self.state);
         let compaction = Arc::downgrade(&self.compaction);
-        store.guard_deletion(Box::new(move |log| {
+        store.set_deletion_guard(Box::new(move |log| {
             let (Some(state), Some(compaction)) = (weak.upgrade(), compaction.upgrade()) else {
                 return false;
             };
-            !state.schedule.waits_in(&log)
-                && state.timers.releases(log.clone())
-                && compaction.releases(&log)
+            !state.schedule.has_pending_in(&log)
+                && state.timers.can_release(log.clone())
+                && compaction.can_release(&log)
         }));
         let (weak, ha) = (Arc::downgrade(&self.state), Arc::downgrade(&self.ha));
         store.on_watermark(Box::new(move |marks| {
@@ -387,7 +388,7 @@ impl Broker {
             {
                 return true;
             }
-            if state.node.role.now().role != Role::Master {
+            if state.node.role.current().role != ReplicaRole::Master {
                 return false;
             }
             let added = manager.add_missing(users.clone());
@@ -424,11 +425,11 @@ impl Broker {
             tls: Some(Arc::clone(&self.state.node.tls)),
             ..ServerConfig::default()
         };
-        let service = Arc::new(FrontDoor {
+        let service = Arc::new(RequestDispatcher {
             context: Arc::clone(&self.context),
-            guard: Guard::of(&self.state),
-            fast,
-            within: false,
+            authorizer: Authorizer::of(&self.state),
+            vip_channel: fast,
+            in_process: false,
         });
         let stop = self.stop.clone();
         self.spawn(async move {
@@ -439,14 +440,17 @@ impl Broker {
     }
 
     /// Starts and stops the work that only a master does, now and after every change of the role.
-    fn play_role(&self) -> Result<(), StartError> {
+    fn follow_role_changes(&self) -> Result<(), StartError> {
         let state = &self.state;
         let mut roles = state.node.role.subscribe();
         let first = roles.borrow_and_update().role;
-        state.metadata.offsets.play(first == Role::Master);
-        if first == Role::Master {
+        state
+            .metadata
+            .offsets
+            .set_role(first == ReplicaRole::Master);
+        if first == ReplicaRole::Master {
             state.correct_offsets();
-            let started = self.duties.start(&Target::OwnLog);
+            let started = self.duties.start(&DeliveryTarget::OwnLog);
             started.map_err(StartError::Thread)?;
         }
         state.timers.start().map_err(StartError::Thread)?;
@@ -462,18 +466,18 @@ impl Broker {
                 }
                 let role = roles.borrow_and_update().role;
                 // A slave whose master has another address now, or none.
-                if std::mem::replace(&mut played, role) == role && role == Role::Slave {
+                if std::mem::replace(&mut played, role) == role && role == ReplicaRole::Slave {
                     continue;
                 }
-                broker.metadata.offsets.play(role == Role::Master);
-                if role != Role::Master {
-                    broker.metadata.offsets.leave_uncorrected();
+                broker.metadata.offsets.set_role(role == ReplicaRole::Master);
+                if role != ReplicaRole::Master {
+                    broker.metadata.offsets.cancel_correction();
                 }
                 let duties = duties.clone();
                 // `stop` waits for threads, so call it on a thread that may block.
                 let played = tokio::task::spawn_blocking(move || match role {
-                    Role::Master => duties.start(&Target::OwnLog),
-                    Role::Slave | Role::Undecided => {
+                    ReplicaRole::Master => duties.start(&DeliveryTarget::OwnLog),
+                    ReplicaRole::Slave | ReplicaRole::Undecided => {
                         duties.stop();
                         Ok(())
                     }
@@ -524,9 +528,9 @@ impl Broker {
                 if let Some(before) = now.checked_sub(timeout) {
                     broker.acks.expire(before);
                 }
-                if let Some(before) = now.checked_sub(HELD_AT_MOST) {
+                if let Some(before) = now.checked_sub(MAX_ACK_HOLD) {
                     let confirm = broker.store.watermarks().confirm;
-                    let replicated = broker.replicas.mark();
+                    let replicated = broker.replicas.replicated_position();
                     broker.acks.release_held(confirm, replicated, before);
                 }
                 let every = Duration::from_millis(
@@ -536,7 +540,7 @@ impl Broker {
                     offsets_saved = now;
                     broker.metadata.offsets.persist(&broker.metadata.saver);
                 }
-                if now - clients_expired >= EXPIRE_CLIENTS_EVERY {
+                if now - clients_expired >= EXPIRE_CLIENTS_INTERVAL {
                     clients_expired = now;
                     processor::client_manage::expire_clients(&broker);
                 }
@@ -547,7 +551,7 @@ impl Broker {
     /// Unregisters, serves pulls for a while, and writes everything to disk. Returns when all is done.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
-        if !state.node.enter(Phase::Draining) {
+        if !state.node.enter(LifecyclePhase::Draining) {
             return;
         }
         if self.context.group.get().is_some() {
@@ -561,9 +565,9 @@ impl Broker {
         }
         state.node.registrar.stop().await;
         let drain = state.node.settings.shutdown_drain;
-        let _ = tokio::time::timeout(drain, state.node.no_connections()).await;
+        let _ = tokio::time::timeout(drain, state.node.wait_connections_closed()).await;
         self.ha.drained(state, drain).await;
-        state.node.enter(Phase::Stopped);
+        state.node.enter(LifecyclePhase::Stopped);
         state.acks.give_up_replicated();
         self.stop.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -576,7 +580,7 @@ impl Broker {
     }
 
     fn close(&self) {
-        let State {
+        let BrokerState {
             timers,
             metadata,
             store,
@@ -616,45 +620,47 @@ impl std::fmt::Debug for Broker {
 }
 
 /// Called when new messages can be read: wakes everything that waits for them.
-fn arrived(state: &Arc<State>, arrivals: &[Arrival]) {
+fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[MessageArrival]) {
     let metadata = &state.metadata;
-    if state.node.role.role() == Role::Slave && !metadata.agreement.is_shared() {
-        state.copies.arrived(&metadata.topics.table(), arrivals);
+    if state.node.role.role() == ReplicaRole::Slave && !metadata.agreement.is_shared() {
+        state
+            .copies
+            .on_messages_arrived(&metadata.topics.table(), arrivals);
     }
-    state.schedule.arrived(arrivals);
-    state.timers.arrived(arrivals);
+    state.schedule.on_messages_arrived(arrivals);
+    state.timers.on_messages_arrived(arrivals);
     let woken = state.held.arrived(&state.store, arrivals);
-    if woken.len() > WOKEN_INLINE {
-        pull::resume_elsewhere(state, woken);
+    if woken.len() > MAX_INLINE_WAKEUPS {
+        pull::resume_on_blocking_pool(state, woken);
     } else if !woken.is_empty() {
         pull::resume(state, woken);
     }
 }
 
-fn watermark_moved(state: &Arc<State>, marks: &Watermarks) {
+fn watermark_moved(state: &Arc<BrokerState>, marks: &Watermarks) {
     // If a thread of the store calls this, it should continue to write or flush soon.
-    let elsewhere = !turn::is_worker() && state.acks.waiting() > ANSWERED_INLINE;
+    let elsewhere = !group_commit::is_worker() && state.acks.waiting() > MAX_INLINE_ACKS;
     state.watermark_moved(marks, elsewhere);
 }
 
 /// Creates the shared state from the opened store and the files in `config`.
 fn build(
-    settings: Settings,
-    (tls, acl): (Arc<Tls>, Option<Arc<PlainAcl>>),
+    settings: BrokerSettings,
+    (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAcl>>),
     clock: Arc<dyn Clock>,
-    store: Arc<Store>,
-    tables: Option<Arc<GroupTables>>,
+    store: Arc<MessageStore>,
+    tables: Option<Arc<ReplicatedMetadata>>,
     listen_address: SocketAddr,
     ha_port: u16,
-) -> Result<(Arc<State>, crate::registrar::Pending), StartError> {
+) -> Result<(Arc<BrokerState>, crate::registrar::RegistrarReceiver), StartError> {
     let raw = settings.raw.clone();
-    let saver = Arc::new(Saver::start().map_err(StartError::Thread)?);
+    let saver = Arc::new(ConfigFileWriter::start().map_err(StartError::Thread)?);
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };
     let stats = Arc::new(BrokerStatsManager::new(&raw.broker_cluster_name));
     let (registrar, pending) = Registrar::new();
-    let agreement: Arc<dyn Agreement> = match &tables {
+    let agreement: Arc<dyn MetadataCommitter> = match &tables {
         Some(tables) => Arc::clone(tables) as _,
-        None => Arc::new(OwnFiles::new(Arc::clone(&saver))),
+        None => Arc::new(LocalFileCommitter::new(Arc::clone(&saver))),
     };
     let topics = Arc::new(TopicConfigManager::load(
         file("topics.json"),
@@ -691,7 +697,7 @@ fn build(
     let levels = DelayLevels::new(settings.delay_levels.clone());
     let delivery = || {
         let (store, topics) = (Arc::clone(&store), Arc::clone(&topics));
-        Delivery::new(store, topics, Arc::clone(&stats))
+        DueMessageDeliverer::new(store, topics, Arc::clone(&stats))
     };
     let schedule = ScheduleMessageService::load(
         file("delayOffset.json"),
@@ -714,10 +720,10 @@ fn build(
         Arc::clone(&clock),
         delivery(),
     );
-    let node = Node::new(Parts {
+    let node = BrokerNode::new(BrokerNodeParts {
         settings,
         clock,
-        role: ha::first_role(&raw, &store),
+        role: ha::initial_role(&raw, &store),
         stats,
         registrar,
         tls,
@@ -726,9 +732,9 @@ fn build(
         ha_port,
     });
     let config = node.config();
-    let writer = AnswerWriter::new(node.store_host(), &config.region_id, config.trace_on);
+    let writer = SendResponseEncoder::new(node.store_host(), &config.region_id, config.trace_on);
     let acks = AckTable::new(writer, Arc::clone(&node.metrics));
-    let metadata = Metadata {
+    let metadata = BrokerMetadata {
         topics,
         groups,
         offsets,
@@ -737,7 +743,7 @@ fn build(
         agreement,
         saver,
     };
-    let state = State::new(
+    let state = BrokerState::new(
         node,
         store,
         metadata,

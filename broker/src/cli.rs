@@ -5,27 +5,28 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use ::config::start_line::{self, StartLine};
+use ::config::jvm_args::{self, LauncherArgs};
 use ::config::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 use anyhow::{Context as _, ensure};
 use clap::Parser;
 
 use crate::broker::Broker;
 use crate::config::{
-    self, BrokerConfig, KEYS, NOT_APPLICABLE, REFUSED, Settings, Source, TUNING, Warning,
+    self, BrokerConfig, BrokerSettings, ConfigSource, ConfigWarning, KEYS, NOT_APPLICABLE, TUNING,
+    UNSUPPORTED_KEYS,
 };
-use crate::messaging::turn;
+use crate::messaging::group_commit;
 use crate::proxy_config::ProxyConfig;
 
 /// Exit code for wrong options.
-const WRONG_USE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 /// Stack size of the threads that serve connections. It is small to save memory, and their calls are not deep.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
 /// The RocketMQ broker.
 #[derive(Debug, Parser)]
 #[command(name = "mqbroker", version = version(), disable_help_flag = true, args_override_self = true)]
-struct Options {
+struct BrokerArgs {
     /// Broker properties file.
     #[arg(short = 'c', long = "configFile", value_name = "FILE")]
     config: Option<PathBuf>,
@@ -56,19 +57,19 @@ pub fn version() -> &'static str {
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = match start_line::read(args, |name| std::env::var(name).ok()) {
+    let line = match jvm_args::read(args, |name| std::env::var(name).ok()) {
         Ok(line) => line,
         Err(error) => return failed(&error.into()),
     };
     for warning in &line.warnings {
         eprintln!("warning: {warning}");
     }
-    let options = match Options::try_parse_from(&line.args) {
+    let options = match BrokerArgs::try_parse_from(&line.args) {
         Ok(options) => options,
         Err(error) => {
             let _ = error.print();
             return if error.use_stderr() {
-                ExitCode::from(WRONG_USE)
+                ExitCode::from(EXIT_USAGE)
             } else {
                 ExitCode::SUCCESS
             };
@@ -106,23 +107,23 @@ fn init_logging() {
 
 /// Loads the configuration: defaults < file < environment < flags.
 fn load(
-    options: &Options,
+    options: &BrokerArgs,
     properties: &SystemProperties,
-) -> Result<(BrokerConfig, String, Vec<Warning>), config::Error> {
+) -> Result<(BrokerConfig, String, Vec<ConfigWarning>), config::ConfigError> {
     let mut config = BrokerConfig {
         store_path_root_dir: config::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
     };
     if let Some(address) = properties.variable("NAMESRV_ADDR") {
         config.set(
-            Source::Environment("NAMESRV_ADDR".to_owned()),
+            ConfigSource::Environment("NAMESRV_ADDR".to_owned()),
             "namesrvAddr",
             &address,
         )?;
     }
     let (mut hash, mut warnings) = (String::new(), Vec::new());
     if let Some(path) = &options.config {
-        let bytes = std::fs::read(path).map_err(|source| config::Error::Read {
+        let bytes = std::fs::read(path).map_err(|source| config::ConfigError::Read {
             path: path.clone(),
             source,
         })?;
@@ -135,7 +136,7 @@ fn load(
                 .parse()
                 .map(|value: f64| format!("{:.0}", value * 100.0));
             config.set(
-                Source::Flag(name),
+                ConfigSource::Flag(name),
                 key,
                 percent.as_deref().unwrap_or(fraction),
             )?;
@@ -143,28 +144,28 @@ fn load(
     }
     config.apply_environment(|name| std::env::var(name).ok())?;
     if let Some(addresses) = &options.namesrv {
-        config.set(Source::Flag("-n"), "namesrvAddr", addresses)?;
+        config.set(ConfigSource::Flag("-n"), "namesrvAddr", addresses)?;
     }
     Ok((config, hash, warnings))
 }
 
 /// The place where a key was set, if it was.
-fn written(key: &str, options: &Options) -> Option<Source> {
+fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigSource> {
     let variable = ::config::properties::environment_name(key);
     if std::env::var_os(&variable).is_some() {
-        return Some(Source::Environment(variable));
+        return Some(ConfigSource::Environment(variable));
     }
     let path = options.config.as_ref()?;
     let line = config::line_of(&std::fs::read(path).ok()?, key)?;
-    Some(Source::File(path.clone(), line))
+    Some(ConfigSource::File(path.clone(), line))
 }
 
 /// Adds the place where the wrong value was set, if it is known.
-fn located(error: config::Error, options: &Options) -> anyhow::Error {
-    let config::Error::Refused { key, .. } = &error else {
+fn with_source(error: config::ConfigError, options: &BrokerArgs) -> anyhow::Error {
+    let config::ConfigError::Refused { key, .. } = &error else {
         return error.into();
     };
-    match written(key, options) {
+    match key_source(key, options) {
         Some(from) => anyhow::anyhow!("{from}: {error}"),
         None => error.into(),
     }
@@ -189,23 +190,25 @@ fn check_properties(properties: &SystemProperties, config: &BrokerConfig) -> any
     Ok(())
 }
 
-fn run(mut options: Options, line: &StartLine) -> anyhow::Result<()> {
+fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     let proxy = ProxyConfig::load(line)?;
     options.config = options.config.or_else(|| proxy.broker_config.clone());
     let options = &options;
     let (config, hash, warnings) =
-        load(options, &line.properties).map_err(|error| located(error, options))?;
+        load(options, &line.properties).map_err(|error| with_source(error, options))?;
     check_properties(&line.properties, &config)?;
     proxy.check(&config)?;
     for warning in warnings {
         if options.strict {
-            return Err(config::Error::Unknown(warning).into());
+            return Err(config::ConfigError::Unknown(warning).into());
         }
         eprintln!("warning: {warning}");
     }
-    let mut settings = config.validate().map_err(|error| located(error, options))?;
+    let mut settings = config
+        .validate()
+        .map_err(|error| with_source(error, options))?;
     if options.print || options.print_important {
-        let config = settings.in_force();
+        let config = settings.effective_config();
         for key in KEYS {
             if options.print || key.important {
                 println!("{}={}", key.name, key.value(&config));
@@ -217,7 +220,7 @@ fn run(mut options: Options, line: &StartLine) -> anyhow::Result<()> {
     settings.tls_options = line.properties.tls();
     settings.rocketmq_home = line.properties.variable("ROCKETMQ_HOME");
     settings.config_path.clone_from(&options.config);
-    settings.http_port_by_default = written("httpPort", options).is_none();
+    settings.http_port_by_default = key_source("httpPort", options).is_none();
     let workers = usize::try_from(settings.raw.worker_threads).unwrap_or(0);
     let workers = if workers == 0 {
         std::thread::available_parallelism().map_or(2, usize::from)
@@ -225,7 +228,7 @@ fn run(mut options: Options, line: &StartLine) -> anyhow::Result<()> {
         workers
     };
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = turn::install(&mut runtime)
+    let runtime = group_commit::install(&mut runtime)
         .worker_threads(workers)
         .thread_stack_size(WORKER_STACK_BYTES)
         .thread_name("broker")
@@ -235,7 +238,7 @@ fn run(mut options: Options, line: &StartLine) -> anyhow::Result<()> {
     runtime.block_on(serve(settings))
 }
 
-async fn serve(settings: Settings) -> anyhow::Result<()> {
+async fn serve(settings: BrokerSettings) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     // This comes before the long part of the start, so that an early signal also leads to an orderly stop.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -280,8 +283,8 @@ pub fn key_table() -> String {
     );
     for key in KEYS {
         let change = match key.change {
-            config::Change::Dynamic => "at once",
-            config::Change::AtStart => "after a restart",
+            config::KeyMutability::Dynamic => "at once",
+            config::KeyMutability::AtStart => "after a restart",
         };
         let default = match key.name {
             // These defaults depend on the machine.
@@ -290,7 +293,7 @@ pub fn key_table() -> String {
             _ => key.value(&defaults),
         };
         let range = match key.range {
-            Some((low, high)) if config::BENT.contains(&key.name) => {
+            Some((low, high)) if config::CLAMPED_KEYS.contains(&key.name) => {
                 format!("{low} to {high}; other values are moved into it")
             }
             Some((low, high)) => format!("{low} to {high}"),
@@ -315,7 +318,7 @@ pub fn key_table() -> String {
         TUNING.join(", ")
     );
     out.push_str("\nRefused, unless the value promises nothing:\n\n| Key | Accepted | Why |\n|---|---|---|\n");
-    for (name, harmless, why) in REFUSED {
+    for (name, harmless, why) in UNSUPPORTED_KEYS {
         let harmless = if harmless.is_empty() {
             "empty"
         } else {

@@ -7,7 +7,7 @@ pub mod broker;
 pub mod cli;
 mod context;
 pub mod http;
-mod refused;
+mod request_error;
 
 pub mod processor;
 mod proxy_config;
@@ -16,19 +16,19 @@ pub mod messaging;
 
 mod acting_master;
 pub mod dledger;
-mod duties;
 mod gateway;
 pub mod ha;
+mod master_services;
 pub mod registration;
 pub mod slave;
 
 // The shared state of the parts above.
 pub use broker_core::{
-    State, access, ack, acting, agreement, client, cold_reads, config, config_file, copies,
-    delivery, filter, half_messages, leases, link, longpolling, merge, metrics, node, offset,
-    rebalance_lock, registrar, replicas, request_mode, role, schedule, state, stats, subscription,
-    timers, topic, users,
+    BrokerState, access, ack, acting_state, client, cold_reads, committer, config, config_file,
+    delivery, filter, ha_client, half_messages, leases, longpolling, merge, metadata_sync, metrics,
+    node, offset, rebalance_lock, registrar, replicas, request_mode, role, schedule, state, stats,
+    subscription, timers, topic, users,
 };
 
 pub use broker::{Broker, StartError};
-pub use config::{BrokerConfig, Settings};
+pub use config::{BrokerConfig, BrokerSettings};

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use config::start_line::StartLine;
+use config::jvm_args::LauncherArgs;
 use config::system_properties::PROXY_CONFIG;
 use protocol::json;
 use serde_json::Value;
@@ -24,7 +24,7 @@ pub(crate) struct ProxyConfig {
 impl ProxyConfig {
     /// Finds the file as upstream's `ConfigurationManager` does. Only `conf/rmq-proxy.json` may be
     /// missing, because command lines often name the one in upstream's image.
-    pub(crate) fn load(line: &StartLine) -> anyhow::Result<Self> {
+    pub(crate) fn load(line: &LauncherArgs) -> anyhow::Result<Self> {
         if !line.has_proxy {
             return Ok(Self::default());
         }

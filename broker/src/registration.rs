@@ -31,14 +31,14 @@ use protocol::body::{
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::message::body_crc;
 use protocol::{RemotingCommand, json, request_code, response_code};
-use remoting::{Connection, Outage, RemotingClient, Resolver, resolver};
+use remoting::{Connection, HostResolver, LogThrottle, RemotingClient, resolver};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::State;
-use crate::registrar::{self, Command, Pending, Registrar};
-use crate::role::{MasterAddress, Role, RoleNow};
+use crate::BrokerState;
+use crate::registrar::{self, Registrar, RegistrarCommand, RegistrarReceiver};
+use crate::role::{MasterAddress, ReplicaRole, RoleState};
 use crate::topic::{Topic, perm};
 
 /// Upstream's limits of `registerNameServerPeriod`.
@@ -52,17 +52,17 @@ const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit for resolving the names of the name servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit for asking a name server for the cluster's masters, and for asking a master to create a topic.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
+const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which a slave asks again when the name servers know no master of its group.
-const LOOK_FOR_MASTER_EVERY: Duration = Duration::from_secs(1);
+const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A master that restarts, or starts after its slave, is back within this time.
-const MASTER_MAY_BE_AWAY: Duration = Duration::from_secs(10);
+const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
 /// Size of the topics in one frame. A name server parses such a frame in some milliseconds and answers clients between
 /// two frames. All frames that a name server receives at the same time together stay far below the 16 MiB that it
 /// accepts.
-const FRAME_OF_TOPICS: usize = 1024 * 1024;
+const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
 /// Size of a topic in JSON, without its name, which occurs twice, and without its attributes.
 const TOPIC_BYTES: usize = 160;
 
@@ -71,7 +71,7 @@ const MASTER_ID: i64 = 0;
 
 /// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the smallest id of a
 /// group has changed. The broker registers at once; the answer contains the new master, or none.
-fn notified(
+fn on_min_broker_id_change(
     registrar: &Registrar,
     name: &str,
     request: &RemotingCommand,
@@ -87,25 +87,25 @@ fn notified(
 
 /// Starts the thread. [`Registrar::stop`] ends it, and so does the end of the broker.
 pub fn start(
-    pending: Pending,
-    broker: &Arc<State>,
+    pending: RegistrarReceiver,
+    broker: &Arc<BrokerState>,
 ) -> std::io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let client = broker.node.client();
     let (registrar, name) = (broker.node.registrar.clone(), broker.node.name().to_owned());
-    client.set_handler(move |_, request| notified(&registrar, &name, &request));
-    let worker = Worker {
+    client.set_handler(move |_, request| on_min_broker_id_change(&registrar, &name, &request));
+    let worker = RegistrationWorker {
         broker: Arc::downgrade(broker),
         state: pending.state,
         servers: HashMap::new(),
-        resolver: Resolver::from_env(),
+        resolver: HostResolver::from_env(),
         client,
         calls: JoinSet::new(),
         changes: 0,
         unresolved: BTreeMap::new(),
-        masterless: Masterless::default(),
+        masterless: MissingMasterTracker::default(),
     };
     std::thread::Builder::new()
         .name("registration".to_owned())
@@ -113,10 +113,10 @@ pub fn start(
 }
 
 /// One address of a name server.
-struct Server {
+struct NameServerState {
     /// The name as it is written in `namesrvAddr`.
     name: String,
-    outage: Outage,
+    outage: LogThrottle,
     /// The connection of the last registration. When it closes, the name server removes the broker.
     connection: Option<Arc<Connection>>,
     retry: Duration,
@@ -136,11 +136,11 @@ struct Server {
     master: Option<(Instant, MasterAddress)>,
 }
 
-impl Server {
+impl NameServerState {
     fn new(name: String, now: Instant) -> Self {
         Self {
             name,
-            outage: Outage::default(),
+            outage: LogThrottle::default(),
             connection: None,
             retry: FIRST_RETRY,
             next: now,
@@ -158,7 +158,7 @@ impl Server {
     }
 
     fn failed(&mut self, address: SocketAddr, error: &str) {
-        if self.outage.failed(std::time::Instant::now(), error) {
+        if self.outage.record_failure(std::time::Instant::now(), error) {
             let name = match address.to_string() {
                 address if address == self.name => address,
                 address => format!("{} ({address})", self.name),
@@ -171,17 +171,17 @@ impl Server {
 }
 
 /// Result of a registration with one name server.
-struct Outcome {
+struct RegistrationOutcome {
     address: SocketAddr,
     /// The number of the last topic change that it contained.
     told: u64,
     /// The broker id that it used.
     broker_id: i64,
-    result: Result<Registered, String>,
+    result: Result<RegistrationResponse, String>,
 }
 
 /// The answer to a registration.
-struct Registered {
+struct RegistrationResponse {
     connection: Arc<Connection>,
     /// The order topics, if the answer contained them.
     ordered: Option<KVTable>,
@@ -192,7 +192,7 @@ struct Registered {
 /// The master's address according to all name servers: the newest answer that has one. If all answers say that there is
 /// no master, it is gone. Without any answer nothing changes. The replication address is kept, as in upstream, so that
 /// a restart of a name server does not interrupt a working stream.
-fn told_master(
+fn reported_master(
     words: impl Iterator<Item = (Instant, MasterAddress)>,
     before: &MasterAddress,
     own: &str,
@@ -218,36 +218,36 @@ fn told_master(
 
 /// How long the name servers have known no master for this slave.
 #[derive(Default)]
-struct Masterless(Option<(std::time::Instant, Outage)>);
+struct MissingMasterTracker(Option<(std::time::Instant, LogThrottle)>);
 
-impl Masterless {
+impl MissingMasterTracker {
     /// Notes whether there is no master now. Returns whether that should be logged.
     fn should_log(&mut self, lacks_master: bool, now: std::time::Instant) -> bool {
         if !lacks_master {
             self.0 = None;
             return false;
         }
-        let (since, outage) = self.0.get_or_insert_with(|| (now, Outage::default()));
-        now.duration_since(*since) >= MASTER_MAY_BE_AWAY && outage.failed(now, "")
+        let (since, outage) = self.0.get_or_insert_with(|| (now, LogThrottle::default()));
+        now.duration_since(*since) >= MASTER_ABSENCE_GRACE && outage.record_failure(now, "")
     }
 }
 
-struct Worker {
-    broker: Weak<State>,
-    state: Arc<registrar::State>,
-    servers: HashMap<SocketAddr, Server>,
-    resolver: Resolver,
+struct RegistrationWorker {
+    broker: Weak<BrokerState>,
+    state: Arc<registrar::RegistrationState>,
+    servers: HashMap<SocketAddr, NameServerState>,
+    resolver: HostResolver,
     client: RemotingClient,
-    calls: JoinSet<Outcome>,
+    calls: JoinSet<RegistrationOutcome>,
     /// The number of the last topic change that this thread knows.
     changes: u64,
     /// Entries of `namesrvAddr` that could not be resolved.
-    unresolved: BTreeMap<String, Outage>,
-    masterless: Masterless,
+    unresolved: BTreeMap<String, LogThrottle>,
+    masterless: MissingMasterTracker,
 }
 
-impl Worker {
-    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
+impl RegistrationWorker {
+    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<RegistrarCommand>) {
         let mut next_lookup = Instant::now();
         let mut next_heartbeat = Instant::now();
         let Some(mut roles) = self.broker.upgrade().map(|b| b.node.role.subscribe()) else {
@@ -287,7 +287,7 @@ impl Worker {
                 Some(outcome) = self.calls.join_next() => {
                     if let (Ok(outcome), Some(broker)) = (outcome, self.broker.upgrade()) {
                         self.note(&broker, outcome);
-                        if broker.node.role.role() == Role::Undecided {
+                        if broker.node.role.role() == ReplicaRole::Undecided {
                             // The role became `Undecided` while the registration was in flight.
                             self.unregister(&broker).await;
                         }
@@ -301,20 +301,20 @@ impl Worker {
             };
             match command {
                 None => return,
-                Some(Command::All) => self.all_due(),
-                Some(Command::Topics(topics, number)) => {
+                Some(RegistrarCommand::All) => self.all_due(),
+                Some(RegistrarCommand::Topics(topics, number)) => {
                     self.changes = number;
                     self.register_topics(&broker, &topics);
                     self.publish();
                 }
-                Some(Command::Spread(topic)) => {
+                Some(RegistrarCommand::Spread(topic)) => {
                     if broker.node.config().auto_create_topic_on_all_masters {
                         let servers = self.servers.keys().copied().collect();
                         let client = self.client.clone();
-                        tokio::spawn(spread(client, servers, broker, topic));
+                        tokio::spawn(propagate_topic(client, servers, broker, topic));
                     }
                 }
-                Some(Command::Stop(done)) => {
+                Some(RegistrarCommand::Stop(done)) => {
                     self.await_calls(&broker).await;
                     self.unregister(&broker).await;
                     self.servers.clear();
@@ -326,13 +326,13 @@ impl Worker {
         }
     }
 
-    async fn look_up(&mut self, broker: &State) {
+    async fn look_up(&mut self, broker: &BrokerState) {
         let names = resolver::addresses(&broker.node.settings.raw.namesrv_addr);
         if names.is_empty() {
             // This is logged only once, because a broker may be meant to have no name server.
             if self
                 .unresolved
-                .insert(String::new(), Outage::default())
+                .insert(String::new(), LogThrottle::default())
                 .is_none()
             {
                 tracing::warn!(
@@ -367,7 +367,7 @@ impl Worker {
                 Err(error) => {
                     self.note_error(format!("cannot resolve {name}: {error}"));
                     let outage = self.unresolved.entry(name.clone()).or_default();
-                    if outage.failed(now.into_std(), &error) {
+                    if outage.record_failure(now.into_std(), &error) {
                         tracing::warn!(
                             "not registered with the name server {name} of namesrvAddr: {error}. Clients that use it do not find this broker's topics. The broker keeps trying. Write host:port, several separated by a semicolon, such as namesrvAddr=10.0.0.1:9876;10.0.0.2:9876"
                         );
@@ -387,7 +387,7 @@ impl Worker {
         for (address, name) in addresses {
             self.servers.entry(address).or_insert_with(|| {
                 tracing::info!(%address, "name server found");
-                Server::new(name, now)
+                NameServerState::new(name, now)
             });
         }
         let mut lost = None;
@@ -412,35 +412,36 @@ impl Worker {
         }
     }
 
-    fn register_due(&mut self, broker: &Arc<State>) {
+    fn register_due(&mut self, broker: &Arc<BrokerState>) {
         let now = Instant::now();
-        let role = broker.node.role.now();
-        if role.role == Role::Undecided {
+        let role = broker.node.role.current();
+        if role.role == ReplicaRole::Undecided {
             let later = now + LAST_RETRY;
             self.servers
                 .values_mut()
                 .for_each(|s| s.next = s.next.max(later));
             return;
         }
-        let due = |server: &Server| !server.in_flight && server.next <= now;
+        let due = |server: &NameServerState| !server.in_flight && server.next <= now;
         if !self.servers.values().any(due) {
             return;
         }
-        let full = Registration::new(broker, &role, Told::All, self.changes);
+        let full = RegistrationRequest::new(broker, &role, RegistrationTopics::All, self.changes);
         // A slave learns its master's address only from the answer to a complete registration. In a dledger group the
         // master must always register completely, because another member that had not yet noticed its replacement may
         // have registered as master since.
-        let ask_first =
-            !broker.node.config().force_register && role.role == Role::Master && role.term == 0;
+        let ask_first = !broker.node.config().force_register
+            && role.role == ReplicaRole::Master
+            && role.term == 0;
         for (&address, server) in &mut self.servers {
             if due(server) {
                 server.in_flight = true;
                 server.changed.clear();
                 let known = server.is_registered() && server.broker_id == role.broker_id;
                 let first = match known {
-                    true if full.needs_frames() => First::Ask,
-                    true if ask_first => First::AskOnly,
-                    _ => First::Tell,
+                    true if full.needs_frames() => RegistrationFirstStep::Ask,
+                    true if ask_first => RegistrationFirstStep::AskOnly,
+                    _ => RegistrationFirstStep::Tell,
                 };
                 let call = full
                     .clone()
@@ -452,12 +453,12 @@ impl Worker {
 
     /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Name servers of 4.x ignore it, and
     /// expect only a registration every 120 s. Returns the time to the next call.
-    fn send_heartbeats(&self, broker: &State) -> Duration {
+    fn send_heartbeats(&self, broker: &BrokerState) -> Duration {
         let config = broker.node.config();
         let every = u64::try_from(config.broker_heartbeat_interval).unwrap_or(1_000);
         let every = Duration::from_millis(every);
-        let role = broker.node.role.now();
-        if !config.enable_slave_acting_master || role.role == Role::Undecided {
+        let role = broker.node.role.current();
+        if !config.enable_slave_acting_master || role.role == ReplicaRole::Undecided {
             return every;
         }
         let servers = self.servers.values().filter(|s| s.is_registered());
@@ -468,12 +469,17 @@ impl Worker {
         every
     }
 
-    fn register_topics(&mut self, broker: &Arc<State>, topics: &[String]) {
-        let role = broker.node.role.now();
-        if role.role == Role::Undecided {
+    fn register_topics(&mut self, broker: &Arc<BrokerState>, topics: &[String]) {
+        let role = broker.node.role.current();
+        if role.role == ReplicaRole::Undecided {
             return;
         }
-        let some = Registration::new(broker, &role, Told::Some(topics), self.changes);
+        let some = RegistrationRequest::new(
+            broker,
+            &role,
+            RegistrationTopics::Some(topics),
+            self.changes,
+        );
         if some.topics.is_empty() {
             return self.all_due();
         }
@@ -484,16 +490,19 @@ impl Worker {
                 // Name servers without a complete table are skipped: they get one soon, and would refuse a registration
                 // with a single topic.
                 server.in_flight = true;
-                let call =
-                    some.clone()
-                        .send(self.client.clone(), address, timeout(broker), First::Tell);
+                let call = some.clone().send(
+                    self.client.clone(),
+                    address,
+                    timeout(broker),
+                    RegistrationFirstStep::Tell,
+                );
                 self.calls.spawn(call);
             }
         }
     }
 
     /// Sends a name server the topics that changed while the last registration was in flight.
-    fn register_rest(&mut self, broker: &State, address: SocketAddr) {
+    fn register_rest(&mut self, broker: &BrokerState, address: SocketAddr) {
         let Some(server) = self.servers.get_mut(&address) else {
             return;
         };
@@ -501,21 +510,31 @@ impl Worker {
         if topics.is_empty() {
             return;
         }
-        let role = broker.node.role.now();
-        let some = Registration::new(broker, &role, Told::Some(&topics), self.changes);
+        let role = broker.node.role.current();
+        let some = RegistrationRequest::new(
+            broker,
+            &role,
+            RegistrationTopics::Some(&topics),
+            self.changes,
+        );
         if some.topics.is_empty() {
             server.next = Instant::now();
             return;
         }
         server.in_flight = true;
-        let call = some.send(self.client.clone(), address, timeout(broker), First::Tell);
+        let call = some.send(
+            self.client.clone(),
+            address,
+            timeout(broker),
+            RegistrationFirstStep::Tell,
+        );
         self.calls.spawn(call);
     }
 
-    fn note(&mut self, broker: &State, outcome: Outcome) {
+    fn note(&mut self, broker: &BrokerState, outcome: RegistrationOutcome) {
         let period = u64::try_from(broker.node.config().register_name_server_period).unwrap_or(0);
         let period = Duration::from_millis(period.clamp(*PERIOD_MS.start(), *PERIOD_MS.end()));
-        let Outcome {
+        let RegistrationOutcome {
             address,
             told,
             broker_id,
@@ -525,11 +544,11 @@ impl Worker {
             return;
         };
         let now = Instant::now();
-        let role = broker.node.role.now();
+        let role = broker.node.role.current();
         server.in_flight = false;
         match result {
             Ok(registered) => {
-                let down = server.outage.worked(std::time::Instant::now());
+                let down = server.outage.record_success(std::time::Instant::now());
                 if !server.is_registered() || server.broker_id != broker_id {
                     let after = down.map(tracing::field::debug);
                     tracing::info!(%address, broker_id, after, "registered with the name server");
@@ -538,7 +557,7 @@ impl Worker {
                 server.broker_id = broker_id;
                 server.told = told;
                 server.retry = FIRST_RETRY;
-                let looks_for_master = role.role == Role::Slave
+                let looks_for_master = role.role == ReplicaRole::Slave
                     && registered
                         .master
                         .as_ref()
@@ -551,11 +570,14 @@ impl Worker {
                 server.next = if again {
                     now
                 } else if looks_for_master {
-                    now + LOOK_FOR_MASTER_EVERY
+                    now + MASTER_LOOKUP_INTERVAL
                 } else {
                     now + period
                 };
-                if let Some(ordered) = registered.ordered.filter(|_| role.role == Role::Master) {
+                if let Some(ordered) = registered
+                    .ordered
+                    .filter(|_| role.role == ReplicaRole::Master)
+                {
                     broker.metadata.topics.update_order_topics(&ordered.table);
                 }
                 self.state.ever.store(true, Ordering::Release);
@@ -579,17 +601,17 @@ impl Worker {
 
     /// Sets a slave's master in its role, from the answers of the name servers. In a dledger group the election
     /// decides.
-    fn learn_master(&mut self, broker: &State) {
+    fn learn_master(&mut self, broker: &BrokerState) {
         let words = self.servers.values().filter(|s| s.is_registered());
         let words = words.filter_map(|s| s.master.clone());
         broker.node.role.update(|role| {
-            if role.role != Role::Slave || role.term != 0 {
+            if role.role != ReplicaRole::Slave || role.term != 0 {
                 return;
             }
-            let mut master = told_master(words, &role.master, broker.node.address());
+            let mut master = reported_master(words, &role.master, broker.node.address());
             // A name server that has just restarted does not know the master for a while. If the master answers this
             // slave, its address is kept.
-            if master.address.is_none() && broker.copies.master_answers() {
+            if master.address.is_none() && broker.copies.is_master_reachable() {
                 master = role.master.clone();
             }
             if role.master != master {
@@ -601,10 +623,10 @@ impl Worker {
     }
 
     /// Warns when a slave has had no master for a while. Often its `brokerName` is not that of its master.
-    fn warn_without_master(&mut self, broker: &State, now: std::time::Instant) {
-        let role = broker.node.role.now();
+    fn warn_without_master(&mut self, broker: &BrokerState, now: std::time::Instant) {
+        let role = broker.node.role.current();
         let lacks_master =
-            role.role == Role::Slave && role.term == 0 && role.master.address.is_none();
+            role.role == ReplicaRole::Slave && role.term == 0 && role.master.address.is_none();
         if self.masterless.should_log(lacks_master, now) {
             let name = broker.node.name();
             tracing::warn!(
@@ -615,7 +637,7 @@ impl Worker {
 
     /// Waits for registrations in flight, so that none of them arrives after the unregistration, and so that their
     /// broker ids are known.
-    async fn await_calls(&mut self, broker: &State) {
+    async fn await_calls(&mut self, broker: &BrokerState) {
         let until = Instant::now() + UNREGISTER_TIMEOUT;
         while let Ok(Some(call)) = tokio::time::timeout_at(until, self.calls.join_next()).await {
             if let Ok(outcome) = call {
@@ -629,14 +651,20 @@ impl Worker {
     /// A name server of 4.x removes whichever broker has this id. In a dledger group another member may be the master
     /// by now and have id 0. So a former master first registers with an id of its own, which removes only its own
     /// address from id 0, and then unregisters that id.
-    async fn unregister(&mut self, broker: &State) {
+    async fn unregister(&mut self, broker: &BrokerState) {
         let mut calls = JoinSet::new();
-        let own = broker.node.settings.dledger.as_ref().map(|group| RoleNow {
-            broker_id: i64::try_from(group.id).unwrap_or(i64::MAX),
-            ..RoleNow::clone(&broker.node.role.now())
+        let own = broker
+            .node
+            .settings
+            .dledger
+            .as_ref()
+            .map(|group| RoleState {
+                broker_id: i64::try_from(group.id).unwrap_or(i64::MAX),
+                ..RoleState::clone(&broker.node.role.current())
+            });
+        let as_itself = own.map(|role| {
+            RegistrationRequest::new(broker, &role, RegistrationTopics::Some(&[]), self.changes)
         });
-        let as_itself =
-            own.map(|role| Registration::new(broker, &role, Told::Some(&[]), self.changes));
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
             let first = as_itself
                 .clone()
@@ -654,7 +682,7 @@ impl Worker {
                 let to = address.to_string();
                 let leave = async {
                     if let Some(first) = first {
-                        call(&client, &to, first.still_here(), UNREGISTER_TIMEOUT).await?;
+                        call(&client, &to, first.keepalive_request(), UNREGISTER_TIMEOUT).await?;
                     }
                     call(&client, &to, command, UNREGISTER_TIMEOUT).await
                 };
@@ -696,26 +724,26 @@ impl Worker {
 
 /// When this value changes, the broker registers again: its id, and the term of a master. A leader that was elected
 /// again may have lost its registration to another member in between, without noticing it.
-fn identity_of(role: &RoleNow) -> (i64, u64) {
+fn identity_of(role: &RoleState) -> (i64, u64) {
     match role.role {
-        Role::Master => (role.broker_id, role.term),
-        Role::Slave | Role::Undecided => (role.broker_id, 0),
+        ReplicaRole::Master => (role.broker_id, role.term),
+        ReplicaRole::Slave | ReplicaRole::Undecided => (role.broker_id, 0),
     }
 }
 
-fn interval(broker: &State) -> Duration {
+fn interval(broker: &BrokerState) -> Duration {
     Duration::from_millis(
         u64::try_from(broker.node.settings.raw.namesrv_resolve_interval_ms).unwrap_or(2_000),
     )
 }
 
-fn timeout(broker: &State) -> Duration {
+fn timeout(broker: &BrokerState) -> Duration {
     Duration::from_millis(
         u64::try_from(broker.node.config().register_broker_timeout_mills).unwrap_or(6_000),
     )
 }
 
-fn identity(command: RemotingCommand, broker: &State, broker_id: i64) -> RemotingCommand {
+fn identity(command: RemotingCommand, broker: &BrokerState, broker_id: i64) -> RemotingCommand {
     let config = &broker.node.settings.raw;
     command
         .with_ext("brokerName", config.broker_name.as_str())
@@ -726,14 +754,14 @@ fn identity(command: RemotingCommand, broker: &State, broker_id: i64) -> Remotin
 
 /// The topics in a registration.
 #[derive(Clone, Copy)]
-enum Told<'a> {
+enum RegistrationTopics<'a> {
     All,
     Some(&'a [String]),
 }
 
 /// What a registration begins with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum First {
+enum RegistrationFirstStep {
     /// Nothing: all topics are sent.
     Tell,
     /// A request that asks whether the name server has this version of the table. If so, only a registration without
@@ -745,7 +773,7 @@ enum First {
 
 /// One registration. Its frames are encoded when they are sent, so that a large table is never in memory as text.
 #[derive(Clone)]
-struct Registration {
+struct RegistrationRequest {
     /// The number of the last topic change that it contains.
     changes: u64,
     /// The broker id that it uses.
@@ -762,12 +790,17 @@ struct Registration {
     allowed: i32,
 }
 
-impl Registration {
-    fn new(broker: &State, role: &RoleNow, told: Told<'_>, changes: u64) -> Self {
+impl RegistrationRequest {
+    fn new(
+        broker: &BrokerState,
+        role: &RoleState,
+        told: RegistrationTopics<'_>,
+        changes: u64,
+    ) -> Self {
         let table = broker.metadata.topics.snapshot();
         let topics: Arc<[Arc<Topic>]> = match told {
-            Told::All => table.sorted().into(),
-            Told::Some(names) => {
+            RegistrationTopics::All => table.sorted().into(),
+            RegistrationTopics::Some(names) => {
                 let names: BTreeSet<&String> = names.iter().collect();
                 let topics = names.into_iter().filter_map(|name| table.get(name));
                 topics.cloned().collect()
@@ -809,7 +842,7 @@ impl Registration {
             question,
             version,
             topics,
-            whole: matches!(told, Told::All),
+            whole: matches!(told, RegistrationTopics::All),
             allowed: config.broker_permission,
         }
     }
@@ -840,7 +873,7 @@ impl Registration {
     }
 
     /// A registration without topics: it only says that the broker is alive.
-    fn still_here(&self) -> RemotingCommand {
+    fn keepalive_request(&self) -> RemotingCommand {
         self.filled(self.version, &[])
     }
 
@@ -862,7 +895,7 @@ impl Registration {
             },
             ..Default::default()
         };
-        let bytes = json::to_vec(&body, json::KeyStyle::Escaped);
+        let bytes = json::to_vec(&body, json::QueueKeyStyle::Escaped);
         let crc = body_crc(&bytes);
         self.command
             .clone()
@@ -875,9 +908,9 @@ impl Registration {
         client: RemotingClient,
         address: SocketAddr,
         timeout: Duration,
-        first: First,
-    ) -> Outcome {
-        Outcome {
+        first: RegistrationFirstStep,
+    ) -> RegistrationOutcome {
+        RegistrationOutcome {
             address,
             told: self.changes,
             broker_id: self.broker_id,
@@ -892,26 +925,26 @@ impl Registration {
         client: &RemotingClient,
         address: &str,
         timeout: Duration,
-        first: First,
-    ) -> Result<Registered, String> {
+        first: RegistrationFirstStep,
+    ) -> Result<RegistrationResponse, String> {
         let connection = client
             .connection(address)
             .await
             .map_err(|e| e.to_string())?;
         let (mut is_known, mut next) = (false, 0);
-        if first != First::Tell {
+        if first != RegistrationFirstStep::Tell {
             let answer = call(client, address, self.question.clone(), timeout).await?;
             is_known = answer.ext("changed") == Some("false");
         }
         let answer = match is_known {
-            true if first == First::AskOnly => {
-                return Ok(Registered {
+            true if first == RegistrationFirstStep::AskOnly => {
+                return Ok(RegistrationResponse {
                     connection,
                     ordered: None,
                     master: None,
                 });
             }
-            true => call(client, address, self.still_here(), timeout).await?,
+            true => call(client, address, self.keepalive_request(), timeout).await?,
             false => loop {
                 let (command, end) = self.frame(next);
                 let answer = call(client, address, command, timeout).await?;
@@ -934,7 +967,7 @@ impl Registration {
                 .filter(|a| !a.is_empty())
                 .map(str::to_owned)
         };
-        Ok(Registered {
+        Ok(RegistrationResponse {
             connection,
             ordered,
             master: Some(MasterAddress {
@@ -968,17 +1001,18 @@ async fn call(
 
 /// Creates a topic on every other master of the cluster, so that its load does not stay on the broker that got the
 /// first message.
-async fn spread(
+async fn propagate_topic(
     client: RemotingClient,
     servers: Vec<SocketAddr>,
-    broker: Arc<State>,
+    broker: Arc<BrokerState>,
     topic: TopicConfig,
 ) {
     let mut masters: BTreeMap<String, String> = BTreeMap::new();
     let mut have_it: BTreeSet<String> = BTreeSet::new();
     for server in servers {
         let question = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
-        let Ok(answer) = call(&client, &server.to_string(), question, SPREAD_TIMEOUT).await else {
+        let Ok(answer) = call(&client, &server.to_string(), question, PROPAGATE_TIMEOUT).await
+        else {
             continue;
         };
         let Ok(info) = json::from_slice::<ClusterInfo>(&answer.body) else {
@@ -995,7 +1029,7 @@ async fn spread(
         let question = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
             .with_ext("topic", topic.topic_name.as_str())
             .with_ext("acceptStandardJsonOnly", "true");
-        if let Ok(answer) = call(&client, &server.to_string(), question, SPREAD_TIMEOUT).await
+        if let Ok(answer) = call(&client, &server.to_string(), question, PROPAGATE_TIMEOUT).await
             && let Ok(route) = json::from_slice::<TopicRouteData>(&answer.body)
         {
             have_it.extend(route.queue_datas.into_iter().map(|q| q.broker_name));
@@ -1014,7 +1048,12 @@ async fn spread(
             .with_ext("topicSysFlag", topic.topic_sys_flag.to_string())
             .with_ext("order", topic.order.to_string());
         let client = client.clone();
-        calls.spawn(async move { (name, client.invoke(&address, command, SPREAD_TIMEOUT).await) });
+        calls.spawn(async move {
+            (
+                name,
+                client.invoke(&address, command, PROPAGATE_TIMEOUT).await,
+            )
+        });
     }
     while let Some(call) = calls.join_next().await {
         match call {
@@ -1044,7 +1083,7 @@ fn frame_end(topics: &[Arc<Topic>], start: usize) -> usize {
             + attributes
                 .map(|(k, v)| k.len() + v.len() + 6)
                 .sum::<usize>();
-        bytes <= FRAME_OF_TOPICS
+        bytes <= TOPIC_BYTES_PER_FRAME
     };
     let fitting = topics[start..].iter().take_while(fits).count();
     (start + fitting.max(1)).min(topics.len())
@@ -1065,7 +1104,7 @@ mod tests {
     fn a_slave_without_master_is_logged_after_a_while_and_then_from_time_to_time() {
         let start = std::time::Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut masterless = Masterless::default();
+        let mut masterless = MissingMasterTracker::default();
         let logged: Vec<u64> = (0..100)
             .filter(|s| masterless.should_log(true, at(*s)))
             .collect();
@@ -1089,7 +1128,7 @@ mod tests {
             counter: 7,
             ..DataVersion::default()
         };
-        let registration = Registration {
+        let registration = RegistrationRequest {
             changes: 0,
             broker_id: 0,
             command: RemotingCommand::request(request_code::REGISTER_BROKER),
@@ -1104,7 +1143,11 @@ mod tests {
         let mut versions = BTreeSet::new();
         while next < topics.len() {
             let (frame, end) = registration.frame(next);
-            assert!(frame.body.len() <= FRAME_OF_TOPICS, "{}", frame.body.len());
+            assert!(
+                frame.body.len() <= TOPIC_BYTES_PER_FRAME,
+                "{}",
+                frame.body.len()
+            );
             let body: RegisterBrokerBody = json::from_slice(&frame.body).unwrap();
             let wrapper = body.topic_config_serialize_wrapper;
             let is_last = end == topics.len();
@@ -1121,7 +1164,7 @@ mod tests {
         assert!(versions.len() > 2, "a version for each frame: {versions:?}");
         let all: Vec<_> = topics.iter().map(|t| t.name().to_owned()).collect();
         assert_eq!(names, all);
-        let small = Registration {
+        let small = RegistrationRequest {
             topics: topics[..3].into(),
             ..registration
         };
@@ -1135,17 +1178,17 @@ mod tests {
 
     #[test]
     fn a_master_that_was_elected_again_registers_again_and_a_slave_does_not() {
-        let role = |role: Role, broker_id: i64, term: u64| RoleNow {
+        let role = |role: ReplicaRole, broker_id: i64, term: u64| RoleState {
             role,
             broker_id,
             sync: true,
             master: MasterAddress::default(),
             term,
         };
-        let of = |of: Role, id: i64, term: u64| identity_of(&role(of, id, term));
-        assert_ne!(of(Role::Master, 0, 3), of(Role::Master, 0, 5));
-        assert_ne!(of(Role::Master, 0, 3), of(Role::Slave, 1, 3));
-        assert_eq!(of(Role::Slave, 2, 3), of(Role::Slave, 2, 4));
+        let of = |of: ReplicaRole, id: i64, term: u64| identity_of(&role(of, id, term));
+        assert_ne!(of(ReplicaRole::Master, 0, 3), of(ReplicaRole::Master, 0, 5));
+        assert_ne!(of(ReplicaRole::Master, 0, 3), of(ReplicaRole::Slave, 1, 3));
+        assert_eq!(of(ReplicaRole::Slave, 2, 3), of(ReplicaRole::Slave, 2, 4));
     }
 
     #[test]
@@ -1157,7 +1200,7 @@ mod tests {
         );
         let none = master(None, None);
         let told = |words: Vec<(Instant, MasterAddress)>, before: &MasterAddress| {
-            told_master(words.into_iter(), before, "9:9")
+            reported_master(words.into_iter(), before, "9:9")
         };
         assert_eq!(told(vec![(new, b.clone()), (old, a.clone())], &none), b);
         assert_eq!(

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use config::start_line;
+use config::jvm_args;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -20,7 +20,7 @@ use crate::server::NameServer;
     version = option_env!("ROCKETCLUSTER_VERSION").unwrap_or(env!("CARGO_PKG_VERSION")),
     args_override_self = true
 )]
-struct Args {
+struct NamesrvArgs {
     /// Name server address list; accepted because upstream's launcher takes it, and ignored
     #[arg(short = 'n', long = "namesrvAddr", value_name = "ADDRESSES")]
     namesrv_addr: Option<String>,
@@ -37,14 +37,14 @@ struct Args {
 
 /// `args` with the program's name first. Exit code: 0 done, 1 failed, 2 wrong use.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let line = match start_line::read(args, |name| std::env::var(name).ok()) {
+    let line = match jvm_args::read(args, |name| std::env::var(name).ok()) {
         Ok(line) => line,
         Err(e) => return failed(&e),
     };
     for warning in &line.warnings {
         eprintln!("mqnamesrv: warning: {warning}");
     }
-    let args = match Args::try_parse_from(line.args) {
+    let args = match NamesrvArgs::try_parse_from(line.args) {
         Ok(args) => args,
         Err(e) => {
             let _ = e.print();

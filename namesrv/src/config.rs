@@ -13,7 +13,7 @@ use config::properties::{self, Properties};
 
 /// Upstream's thread-pool and socket-buffer keys. They are accepted without a warning, because many existing files
 /// contain them, but they have no effect.
-pub const WITHOUT_EFFECT: &[&str] = &[
+pub const IGNORED_KEYS: &[&str] = &[
     "clientRequestThreadPoolNums",
     "clientRequestThreadPoolQueueCapacity",
     "defaultThreadPoolNums",
@@ -63,7 +63,7 @@ const STATIC: &[&str] = &[
 /// A value that a key does not accept, as a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: expected {expected}, found `{found}`")]
-pub struct InvalidValue {
+pub struct InvalidConfigValue {
     pub key: &'static str,
     pub expected: &'static str,
     pub found: String,
@@ -71,22 +71,22 @@ pub struct InvalidValue {
 
 /// Why UPDATE_NAMESRV_CONFIG (318) was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UpdateError {
+pub enum ConfigUpdateError {
     #[error("Can not update config in black list.")]
     BlackListed,
     #[error("{0} takes effect only at start: change the file and restart the name server")]
     Static(String),
     #[error(transparent)]
-    Invalid(#[from] InvalidValue),
+    Invalid(#[from] InvalidConfigValue),
 }
 
-trait Value: Sized {
+trait ConfigValue: Sized {
     const EXPECTED: &'static str;
     fn read(text: &str) -> Option<Self>;
     fn show(&self) -> String;
 }
 
-impl Value for String {
+impl ConfigValue for String {
     const EXPECTED: &'static str = "a text";
     fn read(text: &str) -> Option<Self> {
         Some(text.to_owned())
@@ -96,7 +96,7 @@ impl Value for String {
     }
 }
 
-impl Value for PathBuf {
+impl ConfigValue for PathBuf {
     const EXPECTED: &'static str = "a path";
     fn read(text: &str) -> Option<Self> {
         (!text.is_empty()).then(|| PathBuf::from(text))
@@ -106,7 +106,7 @@ impl Value for PathBuf {
     }
 }
 
-impl Value for bool {
+impl ConfigValue for bool {
     const EXPECTED: &'static str = "true or false";
     fn read(text: &str) -> Option<Self> {
         match text.to_ascii_lowercase().as_str() {
@@ -120,7 +120,7 @@ impl Value for bool {
     }
 }
 
-impl Value for u16 {
+impl ConfigValue for u16 {
     const EXPECTED: &'static str = "a port from 0 to 65535";
     fn read(text: &str) -> Option<Self> {
         text.parse().ok()
@@ -130,7 +130,7 @@ impl Value for u16 {
     }
 }
 
-impl Value for u64 {
+impl ConfigValue for u64 {
     const EXPECTED: &'static str = "a whole number, 0 or more";
     fn read(text: &str) -> Option<Self> {
         text.parse().ok()
@@ -162,20 +162,20 @@ macro_rules! namesrv_config {
 
         impl NamesrvConfig {
             /// Every key that has an effect, with its meaning and its default.
-            const MEANINGS: &'static [(&'static str, &'static str)] = &[$(($key, concat!($($doc),*)),)*];
+            const KEY_DESCRIPTIONS: &'static [(&'static str, &'static str)] = &[$(($key, concat!($($doc),*)),)*];
 
             /// Every key that has an effect.
             pub const KEYS: &'static [&'static str] = &[$($key,)*];
 
             /// Sets one key; `Ok(false)` when there is no such key.
-            pub fn set(&mut self, key: &str, value: &str) -> Result<bool, InvalidValue> {
+            pub fn set(&mut self, key: &str, value: &str) -> Result<bool, InvalidConfigValue> {
                 match key {
-                    $($key => match <$type as Value>::read(value) {
+                    $($key => match <$type as ConfigValue>::read(value) {
                         Some(read) => {
                             self.$field = read;
                             Ok(true)
                         }
-                        None => Err(InvalidValue { key: $key, expected: <$type as Value>::EXPECTED, found: value.to_owned() }),
+                        None => Err(InvalidConfigValue { key: $key, expected: <$type as ConfigValue>::EXPECTED, found: value.to_owned() }),
                     },)*
                     _ => Ok(false),
                 }
@@ -247,9 +247,9 @@ fn home() -> PathBuf {
 
 /// A problem with one key that does not prevent the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning(String);
+pub struct ConfigWarning(String);
 
-impl fmt::Display for Warning {
+impl fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -257,7 +257,7 @@ impl fmt::Display for Warning {
 
 /// Why a configuration cannot be used, as one line for the user.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum NamesrvConfigError {
     #[error("cannot read {path}: {source}")]
     Unreadable {
         path: PathBuf,
@@ -266,16 +266,19 @@ pub enum Error {
     #[error("{path}: {source}")]
     Syntax {
         path: PathBuf,
-        source: properties::ParseError,
+        source: properties::PropertiesParseError,
     },
     #[error("{path}, line {line}: {source}")]
     InFile {
         path: PathBuf,
         line: usize,
-        source: InvalidValue,
+        source: InvalidConfigValue,
     },
     #[error("environment variable {name}: {source}")]
-    InEnvironment { name: String, source: InvalidValue },
+    InEnvironment {
+        name: String,
+        source: InvalidConfigValue,
+    },
 }
 
 impl NamesrvConfig {
@@ -283,7 +286,7 @@ impl NamesrvConfig {
     pub fn load(
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Self, Vec<Warning>), Error> {
+    ) -> Result<(Self, Vec<ConfigWarning>), NamesrvConfigError> {
         let mut config = Self::default();
         let mut warnings = Vec::new();
         let mut http_port_is_written = false;
@@ -296,23 +299,24 @@ impl NamesrvConfig {
         }
         if let Some(path) = file {
             config.config_store_path = path.to_owned();
-            let bytes = std::fs::read(path).map_err(|source| Error::Unreadable {
+            let bytes = std::fs::read(path).map_err(|source| NamesrvConfigError::Unreadable {
                 path: path.to_owned(),
                 source,
             })?;
             config.config_hash = properties::config_hash(&bytes);
-            let properties = Properties::parse(&bytes).map_err(|source| Error::Syntax {
-                path: path.to_owned(),
-                source,
-            })?;
+            let properties =
+                Properties::parse(&bytes).map_err(|source| NamesrvConfigError::Syntax {
+                    path: path.to_owned(),
+                    source,
+                })?;
             http_port_is_written = properties.get(HTTP_PORT).is_some();
             for property in properties.iter() {
                 let known = match config.set(&property.key, &property.value) {
                     Ok(known) => known,
                     // Upstream keeps the default silently (`MixAll.properties2Object`), and existing files contain such
                     // values.
-                    Err(source) if source.expected == <u64 as Value>::EXPECTED => {
-                        warnings.push(Warning(format!(
+                    Err(source) if source.expected == <u64 as ConfigValue>::EXPECTED => {
+                        warnings.push(ConfigWarning(format!(
                             "{}, line {}: {source}; the default is used, as in Apache RocketMQ",
                             path.display(),
                             property.line
@@ -320,14 +324,14 @@ impl NamesrvConfig {
                         continue;
                     }
                     Err(source) => {
-                        return Err(Error::InFile {
+                        return Err(NamesrvConfigError::InFile {
                             path: path.to_owned(),
                             line: property.line,
                             source,
                         });
                     }
                 };
-                if !known && !WITHOUT_EFFECT.contains(&property.key.as_str()) {
+                if !known && !IGNORED_KEYS.contains(&property.key.as_str()) {
                     warnings.push(unknown_key(
                         &property.key,
                         &format!("{}, line {}: ", path.display(), property.line),
@@ -339,7 +343,7 @@ impl NamesrvConfig {
             http_port_is_written |= key == HTTP_PORT;
             config
                 .set(key, &value)
-                .map_err(|source| Error::InEnvironment {
+                .map_err(|source| NamesrvConfigError::InEnvironment {
                     name: properties::environment_name(key),
                     source,
                 })?;
@@ -349,7 +353,10 @@ impl NamesrvConfig {
     }
 
     /// Applies request 318: either all of it or nothing. Unknown keys are returned as warnings.
-    pub fn updated(&self, properties: &Properties) -> Result<(Self, Vec<Warning>), UpdateError> {
+    pub fn updated(
+        &self,
+        properties: &Properties,
+    ) -> Result<(Self, Vec<ConfigWarning>), ConfigUpdateError> {
         let mut next = self.clone();
         let mut warnings = Vec::new();
         for property in properties.iter() {
@@ -357,13 +364,13 @@ impl NamesrvConfig {
             if NOT_UPDATABLE.contains(&key)
                 || self.config_black_list.split(';').any(|k| k.trim() == key)
             {
-                return Err(UpdateError::BlackListed);
+                return Err(ConfigUpdateError::BlackListed);
             }
-            if !next.set(key, &property.value)? && !WITHOUT_EFFECT.contains(&key) {
+            if !next.set(key, &property.value)? && !IGNORED_KEYS.contains(&key) {
                 warnings.push(unknown_key(key, ""));
             }
             if STATIC.contains(&key) && changed(self, &next, key) {
-                return Err(UpdateError::Static(key.to_owned()));
+                return Err(ConfigUpdateError::Static(key.to_owned()));
             }
         }
         Ok((next, warnings))
@@ -375,7 +382,7 @@ impl NamesrvConfig {
         let mut out = String::from(
             "# Keys of `namesrv.conf`\n\nPrinted by `mqnamesrv --keys`. An environment variable sets a key too: `listenPort` by `ROCKETMQ_LISTEN_PORT`.\nDefaults < file < environment.\n\n| Key | Changed by request 318 | Meaning |\n|---|---|---|\n",
         );
-        for (key, meaning) in Self::MEANINGS {
+        for (key, meaning) in Self::KEY_DESCRIPTIONS {
             let change = match key {
                 _ if NOT_UPDATABLE.contains(key) => "never",
                 _ if STATIC.contains(key) => "after a restart",
@@ -383,7 +390,7 @@ impl NamesrvConfig {
             };
             let _ = writeln!(out, "| {key} | {change} | {} |", meaning.trim());
         }
-        let without: Vec<&str> = WITHOUT_EFFECT
+        let without: Vec<&str> = IGNORED_KEYS
             .iter()
             .copied()
             .filter(|k| *k != "configHash")
@@ -410,9 +417,9 @@ fn changed(before: &NamesrvConfig, after: &NamesrvConfig, key: &str) -> bool {
     value(before) != value(after)
 }
 
-fn unknown_key(key: &str, place: &str) -> Warning {
-    Warning(
-        match properties::nearest(key, NamesrvConfig::KEYS.iter().copied()) {
+fn unknown_key(key: &str, place: &str) -> ConfigWarning {
+    ConfigWarning(
+        match properties::suggest_key(key, NamesrvConfig::KEYS.iter().copied()) {
             Some(near) => format!("{place}unknown key `{key}` is ignored; did you mean `{near}`?"),
             None => format!("{place}unknown key `{key}` is ignored"),
         },
@@ -426,7 +433,7 @@ mod tests {
     fn load(
         text: &str,
         environment: &[(&str, &str)],
-    ) -> Result<(NamesrvConfig, Vec<Warning>), Error> {
+    ) -> Result<(NamesrvConfig, Vec<ConfigWarning>), NamesrvConfigError> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("namesrv.conf");
         std::fs::write(&path, text).unwrap();
@@ -521,13 +528,13 @@ mod tests {
         ] {
             assert_eq!(
                 update(&format!("supportActingMaster=true\n{key}=x")).unwrap_err(),
-                UpdateError::BlackListed,
+                ConfigUpdateError::BlackListed,
                 "{key}"
             );
         }
         assert_eq!(
             update("listenPort=1").unwrap_err(),
-            UpdateError::Static("listenPort".to_owned())
+            ConfigUpdateError::Static("listenPort".to_owned())
         );
         assert!(
             update("listenPort=9876").is_ok(),
@@ -535,7 +542,7 @@ mod tests {
         );
         assert!(matches!(
             update("supportActingMaster=maybe").unwrap_err(),
-            UpdateError::Invalid(_)
+            ConfigUpdateError::Invalid(_)
         ));
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-use crate::kv_config::Table;
+use crate::kv_config::KvNamespace;
 
 /// The requests that the second port serves. Whoever is outside changes nothing here.
 pub(crate) const SERVED: [i32; 5] = [
@@ -18,7 +18,7 @@ pub(crate) const SERVED: [i32; 5] = [
 ];
 
 /// Replaces the addresses of one group. Returns whether any broker is left.
-fn replace(addresses: &mut BTreeMap<i64, String>, table: &Table) -> bool {
+fn replace(addresses: &mut BTreeMap<i64, String>, table: &KvNamespace) -> bool {
     let known = std::mem::take(addresses).into_iter();
     *addresses = known
         .filter_map(|(id, address)| Some((id, table.get(&address)?.clone())))
@@ -27,7 +27,7 @@ fn replace(addresses: &mut BTreeMap<i64, String>, table: &Table) -> bool {
 }
 
 /// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause failed sends.
-pub(crate) fn route(route: &mut TopicRouteData, table: &Table) {
+pub(crate) fn route(route: &mut TopicRouteData, table: &KvNamespace) {
     route
         .broker_datas
         .retain_mut(|broker| replace(&mut broker.broker_addrs, table));
@@ -39,7 +39,7 @@ pub(crate) fn route(route: &mut TopicRouteData, table: &Table) {
 }
 
 /// Replaces the addresses in the list of all brokers.
-pub(crate) fn cluster_info(info: &mut ClusterInfo, table: &Table) {
+pub(crate) fn cluster_info(info: &mut ClusterInfo, table: &KvNamespace) {
     info.broker_addr_table
         .retain(|_, broker| replace(&mut broker.broker_addrs, table));
     let brokers = &info.broker_addr_table;

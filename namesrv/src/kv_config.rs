@@ -11,25 +11,28 @@ use serde::{Deserialize, Serialize};
 /// Namespace of `orderTopicConf`: topic → `broker:queues;broker:queues`.
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
 
-pub type Table = BTreeMap<String, String>;
+pub type KvNamespace = BTreeMap<String, String>;
 
 /// The file as upstream writes it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Contents {
+struct KvConfigFile {
     #[serde(default)]
-    config_table: BTreeMap<String, Table>,
+    config_table: BTreeMap<String, KvNamespace>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum KvConfigError {
     #[error("cannot read {path}: {source}")]
     Unreadable {
         path: PathBuf,
         source: std::io::Error,
     },
     #[error("{path} is not a KV file: {source}")]
-    Malformed { path: PathBuf, source: json::Error },
+    Malformed {
+        path: PathBuf,
+        source: json::JsonError,
+    },
     #[error("cannot write {path}: {source}")]
     Unwritable {
         path: PathBuf,
@@ -40,17 +43,17 @@ pub enum Error {
 /// The tables; the owner adds a lock. `put` and `delete` write the file before they return.
 pub struct KvConfigManager {
     path: PathBuf,
-    tables: BTreeMap<String, Table>,
+    tables: BTreeMap<String, KvNamespace>,
 }
 
 impl KvConfigManager {
     /// Without a file the tables are empty. A damaged file is an error.
-    pub fn load(path: &Path) -> Result<Self, Error> {
+    pub fn load(path: &Path) -> Result<Self, KvConfigError> {
         let tables = match std::fs::read(path) {
             Ok(bytes) if bytes.is_empty() => BTreeMap::new(),
             Ok(bytes) => {
-                json::from_slice::<Contents>(&bytes)
-                    .map_err(|source| Error::Malformed {
+                json::from_slice::<KvConfigFile>(&bytes)
+                    .map_err(|source| KvConfigError::Malformed {
                         path: path.to_owned(),
                         source,
                     })?
@@ -58,7 +61,7 @@ impl KvConfigManager {
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => BTreeMap::new(),
             Err(source) => {
-                return Err(Error::Unreadable {
+                return Err(KvConfigError::Unreadable {
                     path: path.to_owned(),
                     source,
                 });
@@ -74,11 +77,11 @@ impl KvConfigManager {
         self.tables.get(namespace)?.get(key).map(String::as_str)
     }
 
-    pub fn list(&self, namespace: &str) -> Option<&Table> {
+    pub fn list(&self, namespace: &str) -> Option<&KvNamespace> {
         self.tables.get(namespace)
     }
 
-    pub fn put(&mut self, namespace: &str, key: &str, value: &str) -> Result<(), Error> {
+    pub fn put(&mut self, namespace: &str, key: &str, value: &str) -> Result<(), KvConfigError> {
         let mut next = self.tables.clone();
         next.entry(namespace.to_owned())
             .or_default()
@@ -86,7 +89,7 @@ impl KvConfigManager {
         self.replace(next)
     }
 
-    pub fn delete(&mut self, namespace: &str, key: &str) -> Result<(), Error> {
+    pub fn delete(&mut self, namespace: &str, key: &str) -> Result<(), KvConfigError> {
         if self.get(namespace, key).is_none() {
             return Ok(());
         }
@@ -98,17 +101,18 @@ impl KvConfigManager {
     }
 
     /// Writes the file first, so that the name server never serves an entry that it could not save.
-    fn replace(&mut self, next: BTreeMap<String, Table>) -> Result<(), Error> {
-        let contents = Contents { config_table: next };
-        self.write(&contents).map_err(|source| Error::Unwritable {
-            path: self.path.clone(),
-            source,
-        })?;
+    fn replace(&mut self, next: BTreeMap<String, KvNamespace>) -> Result<(), KvConfigError> {
+        let contents = KvConfigFile { config_table: next };
+        self.write(&contents)
+            .map_err(|source| KvConfigError::Unwritable {
+                path: self.path.clone(),
+                source,
+            })?;
         self.tables = contents.config_table;
         Ok(())
     }
 
-    fn write(&self, contents: &Contents) -> std::io::Result<()> {
+    fn write(&self, contents: &KvConfigFile) -> std::io::Result<()> {
         write_atomically(&self.path, &serde_json::to_vec_pretty(contents)?)
     }
 }
@@ -169,7 +173,7 @@ mod tests {
         std::fs::write(&path, "{\"configTable\":").unwrap();
         assert!(matches!(
             KvConfigManager::load(&path),
-            Err(Error::Malformed { .. })
+            Err(KvConfigError::Malformed { .. })
         ));
     }
 
@@ -184,7 +188,7 @@ mod tests {
         };
         assert!(matches!(
             kv.put("ns", "k", "v"),
-            Err(Error::Unwritable { .. })
+            Err(KvConfigError::Unwritable { .. })
         ));
         assert_eq!(kv.get("ns", "k"), None);
     }

@@ -1,19 +1,24 @@
 //! Metrics for `/metrics`.
 
 use prometheus_client::metrics::info::Info;
-use remoting::Tls;
-use remoting::metrics::{Labels, Page, Requests};
+use remoting::TlsContext;
+use remoting::metrics::{MetricLabels, MetricsPage, RequestCounter};
 
-use crate::route_info::Sizes;
+use crate::route_info::RouteTableSizes;
 
 #[derive(Default)]
-pub(crate) struct Metrics {
-    pub(crate) requests: Requests,
+pub(crate) struct NamesrvMetrics {
+    pub(crate) requests: RequestCounter,
 }
 
-impl Metrics {
-    pub(crate) fn text(&self, sizes: Sizes, config_hash: &str, tls: &Tls) -> String {
-        let mut page = Page::new(Labels::new());
+impl NamesrvMetrics {
+    pub(crate) fn text(
+        &self,
+        sizes: RouteTableSizes,
+        config_hash: &str,
+        tls: &TlsContext,
+    ) -> String {
+        let mut page = MetricsPage::new(MetricLabels::new());
         page.requests(
             "rocketmq_namesrv_requests",
             "requests received, by code",
@@ -46,16 +51,16 @@ impl Metrics {
         page.counter(
             "rocketmq_namesrv_tls_refused",
             "connections refused: failed TLS handshakes, and connections without TLS if it is required",
-            tls.failed(),
+            tls.rejected_count(),
         );
-        let expires = tls.expires().map(|at| (Labels::new(), at));
+        let expires = tls.expires().map(|at| (MetricLabels::new(), at));
         page.gauges(
             "rocketmq_namesrv_certificate_expiry_timestamp_seconds",
             "when the first TLS certificate expires, in seconds since 1970",
             expires.into_iter().collect(),
         );
         let hash = vec![("hash", config_hash.to_owned())];
-        page.kept(
+        page.register(
             "rocketmq_namesrv_config",
             "hash of the file with which the process started",
             Info::new(hash),

@@ -15,14 +15,14 @@ use protocol::command::ReplyKey;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::Connection;
-use remoting::server::{Request, Service};
+use remoting::server::{RemotingService, RequestView};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::external;
-use crate::kv_config::{ORDER_TOPIC_CONFIG, Table};
-use crate::route_info::{Part, Registration, Unregistration};
-use crate::state::State;
+use crate::kv_config::{KvNamespace, ORDER_TOPIC_CONFIG};
+use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
+use crate::state::NamesrvState;
 
 const ZONE_NAME: &str = "__ZONE_NAME";
 const ZONE_MODE: &str = "__ZONE_MODE";
@@ -31,14 +31,14 @@ const CRC_MASK: u32 = 0x7fff_ffff;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
 /// Limit of the bytes of requests that wait to write a file; further requests are answered SYSTEM_BUSY.
-pub(crate) const MAX_WRITES_IN_HAND_BYTES: usize = 64 * 1024 * 1024;
+pub(crate) const MAX_PENDING_WRITE_BYTES: usize = 64 * 1024 * 1024;
 /// A request counts as at least this many bytes, however short it is.
-const LEAST_WEIGHT: usize = 4 * 1024;
+const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
-pub(crate) struct Processor {
+pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
-    pub(crate) in_hand: Arc<Semaphore>,
-    pub(crate) state: Arc<State>,
+    pub(crate) pending_writes: Arc<Semaphore>,
+    pub(crate) state: Arc<NamesrvState>,
     /// This port is for clients that cannot reach the brokers' own addresses.
     pub(crate) is_external: bool,
 }
@@ -63,42 +63,42 @@ const READ_ONLY: &[i32] = &[
 /// State of one connection: whether a broker has registered through it. Closing a connection of a client then needs no
 /// search in the tables.
 #[derive(Default)]
-pub(crate) struct Local {
+pub(crate) struct ConnectionState {
     registered: bool,
 }
 
-impl Service for Processor {
-    type Local = Local;
+impl RemotingService for NamesrvRequestProcessor {
+    type ConnectionState = ConnectionState;
 
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut Local,
-        request: Request<'_>,
+        local: &mut ConnectionState,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
         let command = request.to_command();
         self.state.metrics.requests.count(command.code);
-        if let Some(reply) = self.answer(connection, local, &command)
+        if let Some(reply) = self.process_request(connection, local, &command)
             && !command.is_oneway()
         {
             reply.reply_to(&command).encode(out);
         }
     }
 
-    fn closed(&self, connection: &Arc<Connection>, local: &mut Local) {
+    fn closed(&self, connection: &Arc<Connection>, local: &mut ConnectionState) {
         if local.registered {
             self.state.connection_closed(connection.id());
         }
     }
 }
 
-impl Processor {
+impl NamesrvRequestProcessor {
     /// Returns `None` when the answer is sent later.
-    fn answer(
+    fn process_request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut Local,
+        local: &mut ConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
         if self.is_external && !external::SERVED.contains(&command.code) {
@@ -213,7 +213,7 @@ impl Processor {
             let routes = self.state.routes.read();
             let mut found = routes.pickup_topic_route_data(topic, self.state.options(&config));
             if let (Some(route), Some(zone)) = (&mut found, zone) {
-                keep_zone(route, |broker_name| {
+                filter_by_zone(route, |broker_name| {
                     routes
                         .zone(broker_name)
                         .is_some_and(|z| z.eq_ignore_ascii_case(zone))
@@ -244,7 +244,7 @@ impl Processor {
         ok_json(&route)
     }
 
-    fn external_addresses(&self) -> Table {
+    fn external_addresses(&self) -> KvNamespace {
         let kv = self.state.kv.read();
         kv.list(EXTERNAL_ADDRESSES).cloned().unwrap_or_default()
     }
@@ -252,7 +252,7 @@ impl Processor {
     fn register(
         &self,
         connection: &Arc<Connection>,
-        local: &mut Local,
+        local: &mut ConnectionState,
         command: &RemotingCommand,
     ) -> RemotingCommand {
         let config = self.state.config.load();
@@ -286,7 +286,7 @@ impl Processor {
                 "brokerName and brokerAddr must not be blank",
             );
         };
-        let registration = Registration {
+        let registration = BrokerRegistration {
             cluster: text(command, "clusterName").unwrap_or_default().to_owned(),
             broker_name,
             broker_addr,
@@ -297,11 +297,11 @@ impl Processor {
             heartbeat_timeout_ms: number(command, "heartbeatTimeoutMillis"),
             data_version: tables.data_version,
             topics: tables.topic_config_table,
-            part: Some(Part {
+            part: Some(TopicNameRange {
                 after: text(command, TABLE_AFTER).map(str::to_owned),
                 up_to: text(command, TABLE_UP_TO).map(str::to_owned),
             })
-            .filter(|part| *part != Part::default()),
+            .filter(|part| *part != TopicNameRange::default()),
             mappings: tables.topic_queue_mapping_info_map.unwrap_or_default(),
             filter_servers: body.filter_server_list,
             connection: connection.id(),
@@ -343,7 +343,7 @@ impl Processor {
     }
 
     fn unregister(&self, command: &RemotingCommand) -> RemotingCommand {
-        let unregistration = Unregistration {
+        let unregistration = BrokerUnregistration {
             cluster: text(command, "clusterName").unwrap_or_default().to_owned(),
             broker_name: text(command, "brokerName").unwrap_or_default().to_owned(),
             broker_addr: text(command, "brokerAddr").unwrap_or_default().to_owned(),
@@ -446,7 +446,7 @@ impl Processor {
                 "value is null",
             ));
         };
-        self.later(connection, command, move |state| {
+        self.respond_blocking(connection, command, move |state| {
             let stored = state.kv.write().put(&namespace, &key, &value);
             state.kv_stored(stored)
         })
@@ -461,7 +461,7 @@ impl Processor {
             Ok(both) => both,
             Err(refusal) => return Some(refusal),
         };
-        self.later(connection, command, move |state| {
+        self.respond_blocking(connection, command, move |state| {
             let stored = state.kv.write().delete(&namespace, &key);
             state.kv_stored(stored)
         })
@@ -508,26 +508,26 @@ impl Processor {
                 ));
             }
         };
-        self.later(connection, command, move |state| {
+        self.respond_blocking(connection, command, move |state| {
             state.update_config(&properties)
         })
     }
 
     /// Runs `work` on a thread that may block, and sends the answer from there.
-    fn later(
+    fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
         command: &RemotingCommand,
-        work: impl FnOnce(&State) -> RemotingCommand + Send + 'static,
+        work: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
     ) -> Option<RemotingCommand> {
         let fields: usize = command
             .ext_fields
             .iter()
             .map(|(k, v)| k.len() + v.len())
             .sum();
-        let weight = (command.body.len() + fields).max(LEAST_WEIGHT);
+        let weight = (command.body.len() + fields).max(MIN_REQUEST_WEIGHT);
         let weight = u32::try_from(weight).unwrap_or(u32::MAX);
-        let Ok(held) = Arc::clone(&self.in_hand).try_acquire_many_owned(weight) else {
+        let Ok(held) = Arc::clone(&self.pending_writes).try_acquire_many_owned(weight) else {
             return Some(RemotingCommand::error(
                 response::SYSTEM_BUSY,
                 "too many requests are waiting to write a file; try again later",
@@ -552,7 +552,7 @@ impl Processor {
 
 /// Filters a route as upstream's `ZoneRouteRPCHook`: it keeps brokers of the zone, and groups without a master, because
 /// nobody sends to them.
-fn keep_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
+fn filter_by_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
     let (kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut route.broker_datas)
         .into_iter()
         .partition(|b| {
@@ -627,9 +627,13 @@ mod tests {
     async fn what_waits_to_be_written_is_bounded() {
         let folder = tempfile::tempdir().unwrap();
         let kv = KvConfigManager::load(&folder.path().join("kvConfig.json")).unwrap();
-        let (state, _waiting) = State::new(NamesrvConfig::default(), kv, remoting::Tls::disabled());
-        let processor = Processor {
-            in_hand: Arc::new(Semaphore::new(LEAST_WEIGHT)),
+        let (state, _waiting) = NamesrvState::new(
+            NamesrvConfig::default(),
+            kv,
+            remoting::TlsContext::disabled(),
+        );
+        let processor = NamesrvRequestProcessor {
+            pending_writes: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
             state,
             is_external: false,
         };
@@ -638,7 +642,9 @@ mod tests {
         let put = RemotingCommand::request(request::PUT_KV_CONFIG)
             .with_ext("namespace", "n")
             .with_ext("key", "k");
-        let large = put.clone().with_ext("value", "x".repeat(LEAST_WEIGHT));
+        let large = put
+            .clone()
+            .with_ext("value", "x".repeat(MIN_REQUEST_WEIGHT));
         let refused = processor.put_kv(&connection, &large).unwrap();
         assert_eq!(refused.code, response::SYSTEM_BUSY);
         let small = put.with_ext("value", "v");

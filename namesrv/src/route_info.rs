@@ -16,7 +16,7 @@ use protocol::body::{
     TopicQueueMappingInfo, TopicRouteData,
 };
 
-use self::queues::{Queue, Queues};
+use self::queues::{BrokerQueueData, TopicQueueList};
 
 pub const MASTER_ID: i64 = 0;
 /// The permission that ADD_WRITE_PERM_OF_BROKER (327) sets.
@@ -53,7 +53,7 @@ struct BrokerLiveInfo {
 }
 
 #[derive(Clone, Debug)]
-struct Group {
+struct BrokerGroupEntry {
     /// All topics of a broker share this string.
     name: Arc<str>,
     cluster: String,
@@ -64,7 +64,7 @@ struct Group {
 
 /// A decoded registration (103).
 #[derive(Clone, Debug, Default)]
-pub struct Registration {
+pub struct BrokerRegistration {
     pub cluster: String,
     pub broker_name: String,
     pub broker_addr: String,
@@ -77,7 +77,7 @@ pub struct Registration {
     pub data_version: DataVersion,
     pub topics: BTreeMap<String, TopicConfig>,
     /// Set when the broker's table comes in several registrations, as our brokers send a large table.
-    pub part: Option<Part>,
+    pub part: Option<TopicNameRange>,
     /// Static topics (5.x): topic → mapping of this broker, stored without a change.
     pub mappings: BTreeMap<String, TopicQueueMappingInfo>,
     pub filter_servers: Vec<String>,
@@ -86,7 +86,7 @@ pub struct Registration {
 
 /// The range of names in which a registration contains every topic of its broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct TopicNameRange {
     /// The range begins after this name; without a value it begins at the first topic.
     pub after: Option<String>,
     /// The range ends with this name; without a value it ends at the last topic.
@@ -95,7 +95,7 @@ pub struct Part {
 
 /// The answer to a registration. It is filled in for a slave whose master is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Registered {
+pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
     pub notice: Option<MinBrokerIdChanged>,
@@ -107,10 +107,10 @@ pub struct Registered {
 /// does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("register broker failed")]
-pub struct Refused;
+pub struct RegistrationRejected;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unregistration {
+pub struct BrokerUnregistration {
     pub cluster: String,
     pub broker_name: String,
     pub broker_addr: String,
@@ -133,14 +133,14 @@ pub struct MinBrokerIdChanged {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
+pub struct RouteOptions {
     pub support_acting_master: bool,
     pub delete_topic_with_registration: bool,
 }
 
 /// Sizes of the tables, for `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
+pub struct RouteTableSizes {
     pub brokers: usize,
     pub broker_names: usize,
     pub without_master: usize,
@@ -149,8 +149,8 @@ pub struct Sizes {
 
 #[derive(Default)]
 pub struct RouteInfoManager {
-    topics: BTreeMap<Box<str>, Queues>,
-    groups: BTreeMap<String, Group>,
+    topics: BTreeMap<Box<str>, TopicQueueList>,
+    groups: BTreeMap<String, BrokerGroupEntry>,
     clusters: BTreeMap<String, BTreeSet<String>>,
     live: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
@@ -160,11 +160,11 @@ pub struct RouteInfoManager {
 impl RouteInfoManager {
     pub fn register(
         &mut self,
-        r: Registration,
-        options: Options,
+        r: BrokerRegistration,
+        options: RouteOptions,
         now_ms: i64,
-    ) -> Result<Registered, Refused> {
-        let Registration {
+    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+        let BrokerRegistration {
             cluster,
             broker_name,
             broker_addr,
@@ -184,7 +184,7 @@ impl RouteInfoManager {
             });
             if held.is_some_and(|h| h.data_version.state_version > r.data_version.state_version) {
                 self.live.remove(&key);
-                return Ok(Registered::default());
+                return Ok(RegisterBrokerResult::default());
             }
         }
         let known_id = self
@@ -192,7 +192,7 @@ impl RouteInfoManager {
             .get(broker_name)
             .is_some_and(|g| g.addrs.contains_key(broker_id));
         if !known_id && r.topics.len() == 1 {
-            return Err(Refused);
+            return Err(RegistrationRejected);
         }
 
         self.clusters
@@ -202,7 +202,7 @@ impl RouteInfoManager {
         let group = self
             .groups
             .entry(broker_name.clone())
-            .or_insert_with(|| Group {
+            .or_insert_with(|| BrokerGroupEntry {
                 name: broker_name.as_str().into(),
                 cluster: cluster.clone(),
                 addrs: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl RouteInfoManager {
                     if prime_slave && acting_master {
                         perm &= !PERM_WRITE;
                     }
-                    let queue = Queue {
+                    let queue = BrokerQueueData {
                         broker_name: Arc::clone(&name),
                         read_queue_nums: config.read_queue_nums,
                         write_queue_nums: config.write_queue_nums,
@@ -285,9 +285,10 @@ impl RouteInfoManager {
             self.filter_servers.insert(key, r.filter_servers.clone());
         }
 
-        let mut registered = Registered {
-            replaced: former.filter(|addr| addr != broker_addr && self.is_rival(&r, addr, now_ms)),
-            ..Registered::default()
+        let mut registered = RegisterBrokerResult {
+            replaced: former
+                .filter(|addr| addr != broker_addr && self.has_live_conflict(&r, addr, now_ms)),
+            ..RegisterBrokerResult::default()
         };
         if *broker_id != MASTER_ID
             && let Some(master) = self
@@ -311,7 +312,7 @@ impl RouteInfoManager {
 
     /// Whether the former holder of this name and id is still there. A new leader of a group is no rival: its state
     /// version is higher.
-    fn is_rival(&self, r: &Registration, former: &str, now_ms: i64) -> bool {
+    fn has_live_conflict(&self, r: &BrokerRegistration, former: &str, now_ms: i64) -> bool {
         let key = BrokerAddrInfo {
             cluster: r.cluster.clone(),
             addr: former.to_owned(),
@@ -328,12 +329,12 @@ impl RouteInfoManager {
     }
 
     /// Removes the topics that a broker's complete table no longer contains.
-    fn delete_missing(&mut self, r: &Registration) {
-        let keep = |topic: &str, queues: &mut Queues| {
+    fn delete_missing(&mut self, r: &BrokerRegistration) {
+        let keep = |topic: &str, queues: &mut TopicQueueList| {
             r.topics.contains_key(topic) || queues.retain(|name| name != r.broker_name)
         };
         let Some(part) = &r.part else {
-            if is_whole_table(&r.topics) {
+            if is_full_registration(&r.topics) {
                 self.topics.retain(|topic, queues| keep(topic, queues));
             }
             return;
@@ -361,7 +362,7 @@ impl RouteInfoManager {
     }
 
     /// Applies a batch of unregistrations with one pass over the topics.
-    pub fn unregister(&mut self, batch: &[Unregistration]) -> Vec<MinBrokerIdChanged> {
+    pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChanged> {
         let mut removed: BTreeSet<&str> = BTreeSet::new();
         let mut reduced: BTreeSet<&str> = BTreeSet::new();
         let mut smallest_left: BTreeMap<&str, &str> = BTreeMap::new();
@@ -466,7 +467,7 @@ impl RouteInfoManager {
     }
 
     /// The brokers that registered last through this connection.
-    pub fn registered_by(&self, connection: ConnectionId) -> Vec<Unregistration> {
+    pub fn registered_by(&self, connection: ConnectionId) -> Vec<BrokerUnregistration> {
         self.live
             .iter()
             .filter(|(_, l)| l.connection == connection)
@@ -475,7 +476,7 @@ impl RouteInfoManager {
     }
 
     /// The brokers that have been silent for longer than their timeout, with the connection that each used (`owner`).
-    pub fn expired(&self, now_ms: i64) -> Vec<Unregistration> {
+    pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
         let late =
             |l: &BrokerLiveInfo| l.last_update_ms.saturating_add(l.heartbeat_timeout_ms) < now_ms;
         self.live
@@ -505,7 +506,11 @@ impl RouteInfoManager {
     }
 
     /// The route of a topic, without `orderTopicConf`; `None` if no broker has a queue of it.
-    pub fn pickup_topic_route_data(&self, topic: &str, options: Options) -> Option<TopicRouteData> {
+    pub fn pickup_topic_route_data(
+        &self,
+        topic: &str,
+        options: RouteOptions,
+    ) -> Option<TopicRouteData> {
         let queues = self.topics.get(topic)?;
         let mut route = TopicRouteData {
             queue_datas: queues.iter().map(QueueData::from).collect(),
@@ -617,7 +622,7 @@ impl RouteInfoManager {
 
     /// Looks only at the first queue of a topic, as upstream does: the flag is the same in all of them.
     fn topics_by_flag(&self, wanted: impl Fn(i32) -> bool) -> BTreeSet<String> {
-        let matches = |queues: &Queues| {
+        let matches = |queues: &TopicQueueList| {
             let mut queues = queues.iter();
             queues.next().is_some_and(|q| wanted(q.topic_sys_flag))
         };
@@ -650,7 +655,7 @@ impl RouteInfoManager {
     /// REGISTER_TOPIC_IN_NAMESRV (217): queues on unknown brokers are ignored.
     pub fn register_topic(&mut self, topic: &str, queues: Vec<QueueData>) {
         let known = queues.iter().filter_map(|queue| {
-            Some(Queue {
+            Some(BrokerQueueData {
                 broker_name: Arc::clone(&self.groups.get(&queue.broker_name)?.name),
                 read_queue_nums: queue.read_queue_nums,
                 write_queue_nums: queue.write_queue_nums,
@@ -687,8 +692,8 @@ impl RouteInfoManager {
         count
     }
 
-    pub fn sizes(&self) -> Sizes {
-        Sizes {
+    pub fn sizes(&self) -> RouteTableSizes {
+        RouteTableSizes {
             brokers: self.live.len(),
             broker_names: self.groups.len(),
             without_master: self
@@ -727,12 +732,12 @@ impl RouteInfoManager {
 /// Tells a complete table from an increment, which has only the changed topics: a complete table contains the topics
 /// that every broker creates at start. Only a complete table may delete topics. Upstream deletes after an increment,
 /// too, and its documentation warns of that.
-fn is_whole_table(topics: &BTreeMap<String, TopicConfig>) -> bool {
+fn is_full_registration(topics: &BTreeMap<String, TopicConfig>) -> bool {
     topics.len() > 1 && topics.contains_key(SELF_TEST_TOPIC)
 }
 
-fn unregistration(key: &BrokerAddrInfo, live: &BrokerLiveInfo) -> Unregistration {
-    Unregistration {
+fn unregistration(key: &BrokerAddrInfo, live: &BrokerLiveInfo) -> BrokerUnregistration {
+    BrokerUnregistration {
         cluster: key.cluster.clone(),
         broker_name: live.broker_name.clone(),
         broker_addr: key.addr.clone(),
@@ -741,7 +746,7 @@ fn unregistration(key: &BrokerAddrInfo, live: &BrokerLiveInfo) -> Unregistration
     }
 }
 
-fn broker_data(name: &str, group: &Group) -> BrokerData {
+fn broker_data(name: &str, group: &BrokerGroupEntry) -> BrokerData {
     BrokerData {
         cluster: group.cluster.clone(),
         broker_name: name.to_owned(),

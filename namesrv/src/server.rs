@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::http::{self, Health};
+use remoting::http::{self, HealthCheck};
 use remoting::listen;
 use remoting::server::{ServerConfig, serve};
-use remoting::tls::{self, Tls};
+use remoting::tls::{self, TlsContext};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::NamesrvConfig;
 use crate::kv_config::{self, KvConfigManager};
-use crate::processor::{MAX_WRITES_IN_HAND_BYTES, Processor};
-use crate::state::State;
+use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
+use crate::state::NamesrvState;
 
 /// Why the name server did not start, as one line for the user.
 #[derive(Debug, thiserror::Error)]
@@ -31,22 +31,22 @@ pub enum StartError {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Tls(#[from] tls::Error),
+    Tls(#[from] tls::TlsSetupError),
     #[error(transparent)]
-    KvConfig(#[from] kv_config::Error),
+    KvConfig(#[from] kv_config::KvConfigError),
 }
 
 pub struct NameServer {
     address: SocketAddr,
-    status: Arc<Probe>,
-    http: Option<http::Server>,
+    status: Arc<NamesrvHealthCheck>,
+    http: Option<http::ProbeServer>,
     shutdown: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
 
-struct Probe(Arc<State>);
+struct NamesrvHealthCheck(Arc<NamesrvState>);
 
-impl Health for Probe {
+impl HealthCheck for NamesrvHealthCheck {
     fn live(&self) -> Result<(), String> {
         Ok(())
     }
@@ -73,11 +73,11 @@ impl NameServer {
             .map_err(|_| StartError::BindAddress(config.bind_address.clone()))?;
         let address = SocketAddr::new(ip, config.listen_port);
         let file = (!config.tls_config_file.is_empty()).then(|| Path::new(&config.tls_config_file));
-        let (settings, warnings) = tls::Settings::read(file, &config.tls_options)?;
+        let (settings, warnings) = tls::TlsSettings::read(file, &config.tls_options)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let tls = Tls::of_server(settings)?;
+        let tls = TlsContext::for_server(settings)?;
         let (http_port, http_port_by_default) = (config.http_port, config.http_port_by_default);
         let server = ServerConfig {
             max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
@@ -107,12 +107,12 @@ impl NameServer {
             }
         };
 
-        let (state, waiting) = State::new(config, kv, Arc::clone(&tls));
-        let status = Arc::new(Probe(state.clone()));
+        let (state, waiting) = NamesrvState::new(config, kv, Arc::clone(&tls));
+        let status = Arc::new(NamesrvHealthCheck(state.clone()));
         let http = match http_port {
             0 => None,
             port if http_port_by_default => {
-                http::serve_by_default(SocketAddr::new(ip, port), status.clone())
+                http::serve_on_default_port(SocketAddr::new(ip, port), status.clone())
             }
             port => {
                 let address = SocketAddr::new(ip, port);
@@ -125,10 +125,10 @@ impl NameServer {
             }
         };
         let shutdown = CancellationToken::new();
-        let in_hand = Arc::new(Semaphore::new(MAX_WRITES_IN_HAND_BYTES));
+        let in_hand = Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES));
         let accept = |listener: TcpListener, is_external: bool| {
-            let processor = Arc::new(Processor {
-                in_hand: in_hand.clone(),
+            let processor = Arc::new(NamesrvRequestProcessor {
+                pending_writes: in_hand.clone(),
                 state: state.clone(),
                 is_external,
             });
@@ -161,7 +161,7 @@ impl NameServer {
 
     /// Address of `/livez`, `/readyz` and `/metrics`; `None` if they are off.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(http::Server::address)
+        self.http.as_ref().map(http::ProbeServer::address)
     }
 
     /// The answer of `/metrics`.

@@ -10,16 +10,16 @@ use arc_swap::ArcSwap;
 use config::properties::Properties;
 use parking_lot::{Mutex, RwLock};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
-use remoting::{Connection, Outage, Tls};
+use remoting::{Connection, LogThrottle, TlsContext};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{NamesrvConfig, UpdateError};
+use crate::config::{ConfigUpdateError, NamesrvConfig};
 use crate::kv_config::{self, KvConfigManager, write_atomically};
-use crate::metrics::Metrics;
+use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
-    ConnectionId, MinBrokerIdChanged, Options, Refused, Registered, Registration, RouteInfoManager,
-    Unregistration,
+    BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChanged,
+    RegisterBrokerResult, RegistrationRejected, RouteInfoManager, RouteOptions,
 };
 
 /// Time between the start and the first search for silent brokers, as in upstream's `NamesrvController`.
@@ -27,28 +27,28 @@ const FIRST_SCAN: Duration = Duration::from_secs(5);
 /// A name server is ready after this time even without a registration: perhaps no broker exists yet.
 const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
-pub(crate) struct State {
+pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
     /// The lock is held for one look-up or one registration, but not while an answer is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
     pub(crate) kv: RwLock<KvConfigManager>,
-    pub(crate) metrics: Metrics,
-    pub(crate) tls: Arc<Tls>,
+    pub(crate) metrics: NamesrvMetrics,
+    pub(crate) tls: Arc<TlsContext>,
     /// Connections through which brokers registered. They are needed to close those of silent brokers and to notify
     /// members (905).
     brokers: Mutex<HashMap<ConnectionId, Weak<Connection>>>,
-    unregistrations: mpsc::Sender<Unregistration>,
+    unregistrations: mpsc::Sender<BrokerUnregistration>,
     registered_once: AtomicBool,
     started: Instant,
-    kv_outage: Mutex<Outage>,
+    kv_outage: Mutex<LogThrottle>,
 }
 
-impl State {
+impl NamesrvState {
     pub(crate) fn new(
         config: NamesrvConfig,
         kv: KvConfigManager,
-        tls: Arc<Tls>,
-    ) -> (Arc<Self>, mpsc::Receiver<Unregistration>) {
+        tls: Arc<TlsContext>,
+    ) -> (Arc<Self>, mpsc::Receiver<BrokerUnregistration>) {
         let capacity = usize::try_from(config.un_register_broker_queue_capacity)
             .unwrap_or(usize::MAX)
             .clamp(1, 1 << 20);
@@ -57,7 +57,7 @@ impl State {
             config: ArcSwap::from_pointee(config),
             routes: RwLock::default(),
             kv: RwLock::new(kv),
-            metrics: Metrics::default(),
+            metrics: NamesrvMetrics::default(),
             tls,
             brokers: Mutex::default(),
             unregistrations,
@@ -77,8 +77,8 @@ impl State {
         i64::try_from(self.uptime().as_millis()).unwrap_or(i64::MAX)
     }
 
-    pub(crate) fn options(&self, config: &NamesrvConfig) -> Options {
-        Options {
+    pub(crate) fn options(&self, config: &NamesrvConfig) -> RouteOptions {
+        RouteOptions {
             support_acting_master: config.support_acting_master,
             delete_topic_with_registration: config.delete_topic_with_broker_registration,
         }
@@ -86,10 +86,10 @@ impl State {
 
     pub(crate) fn register(
         &self,
-        registration: Registration,
+        registration: BrokerRegistration,
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
-    ) -> Result<Registered, Refused> {
+    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
         // The connection is stored before the entry, so every entry that can be found has its connection.
         self.brokers
             .lock()
@@ -99,12 +99,12 @@ impl State {
                 .write()
                 .register(registration, self.options(config), self.now_ms())?;
         self.registered_once.store(true, Ordering::Release);
-        self.tell(registered.notice.take());
+        self.notify_min_broker_id_changed(registered.notice.take());
         Ok(registered)
     }
 
     /// Returns `false` when too many unregistrations are waiting.
-    pub(crate) fn submit(&self, unregistration: Unregistration) -> bool {
+    pub(crate) fn submit(&self, unregistration: BrokerUnregistration) -> bool {
         self.unregistrations.try_send(unregistration).is_ok()
     }
 
@@ -124,7 +124,7 @@ impl State {
         }
     }
 
-    fn unregister(&self, batch: &[Unregistration]) {
+    fn unregister(&self, batch: &[BrokerUnregistration]) {
         for u in batch {
             tracing::info!(
                 "broker left: {} {} {}",
@@ -134,10 +134,10 @@ impl State {
             );
         }
         let notices = self.routes.write().unregister(batch);
-        self.tell(notices);
+        self.notify_min_broker_id_changed(notices);
     }
 
-    fn tell(&self, notices: impl IntoIterator<Item = MinBrokerIdChanged>) {
+    fn notify_min_broker_id_changed(&self, notices: impl IntoIterator<Item = MinBrokerIdChanged>) {
         if !self.config.load().notify_min_broker_id_changed {
             return;
         }
@@ -190,13 +190,13 @@ impl State {
                 connection.close();
             }
         }
-        self.tell(notices);
+        self.notify_min_broker_id_changed(notices);
     }
 
     /// Applies unregistrations, all that are waiting in one batch.
     pub(crate) async fn run_unregistrations(
         self: Arc<Self>,
-        mut waiting: mpsc::Receiver<Unregistration>,
+        mut waiting: mpsc::Receiver<BrokerUnregistration>,
         shutdown: CancellationToken,
     ) {
         let mut batch = Vec::new();
@@ -228,15 +228,18 @@ impl State {
     }
 
     /// Answers a change of the KV tables. A failure is also logged, because the client may ignore the answer.
-    pub(crate) fn kv_stored(&self, stored: Result<(), kv_config::Error>) -> RemotingCommand {
+    pub(crate) fn kv_stored(
+        &self,
+        stored: Result<(), kv_config::KvConfigError>,
+    ) -> RemotingCommand {
         let mut outage = self.kv_outage.lock();
         let Err(error) = stored else {
-            if outage.worked(Instant::now()).is_some() {
+            if outage.record_success(Instant::now()).is_some() {
                 tracing::info!("the KV tables are saved again");
             }
             return RemotingCommand::response(response::SUCCESS);
         };
-        if outage.failed(Instant::now(), &error.to_string()) {
+        if outage.record_failure(Instant::now(), &error.to_string()) {
             tracing::error!("a change of the KV tables was refused: {error}");
         }
         RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
@@ -247,7 +250,7 @@ impl State {
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
         let (next, warnings) = match self.config.load().updated(properties) {
             Ok(updated) => updated,
-            Err(e @ UpdateError::BlackListed) => {
+            Err(e @ ConfigUpdateError::BlackListed) => {
                 return RemotingCommand::error(response::NO_PERMISSION, e.to_string());
             }
             Err(e) => return RemotingCommand::error(response::SYSTEM_ERROR, e.to_string()),
@@ -286,8 +289,8 @@ mod tests {
     use crate::route_info::DEFAULT_BROKER_EXPIRED_MS;
 
     fn state() -> (
-        Arc<State>,
-        mpsc::Receiver<Unregistration>,
+        Arc<NamesrvState>,
+        mpsc::Receiver<BrokerUnregistration>,
         tempfile::TempDir,
     ) {
         let folder = tempfile::tempdir().unwrap();
@@ -296,14 +299,14 @@ mod tests {
             ..NamesrvConfig::default()
         };
         let kv = KvConfigManager::load(&folder.path().join("kv.json")).unwrap();
-        let (state, waiting) = State::new(config, kv, Tls::disabled());
+        let (state, waiting) = NamesrvState::new(config, kv, TlsContext::disabled());
         (state, waiting, folder)
     }
 
-    fn register(state: &State, name: &str) -> Arc<Connection> {
+    fn register(state: &NamesrvState, name: &str) -> Arc<Connection> {
         let address = "127.0.0.1:1".parse().unwrap();
         let connection = Connection::detached(address, address);
-        let registration = Registration {
+        let registration = BrokerRegistration {
             cluster: "c".to_owned(),
             broker_name: name.to_owned(),
             broker_addr: format!("{name}:1"),
@@ -311,7 +314,7 @@ mod tests {
                 .map(|t| (t.to_owned(), TopicConfig::new(t, 4, 6)))
                 .into(),
             connection: connection.id(),
-            ..Registration::default()
+            ..BrokerRegistration::default()
         };
         let config = state.config.load();
         state.register(registration, &connection, &config).unwrap();

@@ -15,16 +15,16 @@ use protocol::body::{
 use protocol::{LanguageCode, request_code as request, response_code as response};
 use remoting::{ClientConfig, RemotingClient};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Fixture {
+struct TestNameServer {
     server: NameServer,
     address: String,
     client: RemotingClient,
     folder: tempfile::TempDir,
 }
 
-impl Fixture {
+impl TestNameServer {
     async fn start(change: impl FnOnce(&mut NamesrvConfig)) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let mut config = config(folder.path());
@@ -41,7 +41,7 @@ impl Fixture {
 
     async fn ask(&self, command: RemotingCommand) -> RemotingCommand {
         self.client
-            .invoke(&self.address, command, PATIENCE)
+            .invoke(&self.address, command, TIMEOUT)
             .await
             .unwrap()
     }
@@ -61,7 +61,7 @@ impl Fixture {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, asking).await.unwrap()
+        tokio::time::timeout(TIMEOUT, asking).await.unwrap()
     }
 }
 
@@ -102,7 +102,7 @@ fn registration(name: &str, id: i64, addr: &str, topics: &[&str]) -> RemotingCom
 
 #[tokio::test]
 async fn a_route_appears_and_vanishes_with_its_broker() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let missing = f.route("T").await;
     assert_eq!(missing.code, response::TOPIC_NOT_EXIST);
     assert!(
@@ -117,7 +117,7 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
         .invoke(
             &f.address,
             registration("b", 0, "10.0.0.1:10911", &["T"]),
-            PATIENCE,
+            TIMEOUT,
         )
         .await
         .unwrap();
@@ -151,7 +151,7 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, left).await.unwrap();
+    tokio::time::timeout(TIMEOUT, left).await.unwrap();
     let goodbye = RemotingCommand::request(request::UNREGISTER_BROKER)
         .with_ext("brokerName", "b")
         .with_ext("brokerAddr", "10.0.0.2:10911")
@@ -171,7 +171,7 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
 
 #[tokio::test]
 async fn a_wrong_checksum_and_a_lone_topic_are_refused() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let mut command = registration("b", 0, "1:1", &["T"]);
     command
         .ext_fields
@@ -197,7 +197,7 @@ async fn a_wrong_checksum_and_a_lone_topic_are_refused() {
 
 #[tokio::test]
 async fn data_versions_tell_whether_to_register_again() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let ask = |version: DataVersion| {
         RemotingCommand::request(request::QUERY_DATA_VERSION)
             .with_ext("brokerName", "b")
@@ -233,7 +233,7 @@ async fn data_versions_tell_whether_to_register_again() {
 
 #[tokio::test]
 async fn order_topics_live_on_disk_and_show_in_routes() {
-    let f = Fixture::start(|c| c.order_message_enable = true).await;
+    let f = TestNameServer::start(|c| c.order_message_enable = true).await;
     let kv = |code: i32| {
         RemotingCommand::request(code)
             .with_ext("namespace", "ORDER_TOPIC_CONFIG")
@@ -283,18 +283,18 @@ async fn order_topics_live_on_disk_and_show_in_routes() {
     let address = again.address().to_string();
     let client = RemotingClient::new(ClientConfig::default());
     let found = client
-        .invoke(&address, kv(request::GET_KV_CONFIG), PATIENCE)
+        .invoke(&address, kv(request::GET_KV_CONFIG), TIMEOUT)
         .await
         .unwrap();
     assert_eq!(found.ext("value"), Some("b:4"));
     let gone = client
-        .invoke(&address, kv(request::DELETE_KV_CONFIG), PATIENCE)
+        .invoke(&address, kv(request::DELETE_KV_CONFIG), TIMEOUT)
         .await
         .unwrap();
     assert_eq!(gone.code, response::SUCCESS);
     assert_eq!(
         client
-            .invoke(&address, kv(request::GET_KV_CONFIG), PATIENCE)
+            .invoke(&address, kv(request::GET_KV_CONFIG), TIMEOUT)
             .await
             .unwrap()
             .code,
@@ -305,7 +305,7 @@ async fn order_topics_live_on_disk_and_show_in_routes() {
 
 #[tokio::test]
 async fn configuration_is_shown_changed_and_guarded() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let update = |text: &'static str| {
         RemotingCommand::request(request::UPDATE_NAMESRV_CONFIG).with_body(text)
     };
@@ -352,7 +352,7 @@ async fn configuration_is_shown_changed_and_guarded() {
 
 #[tokio::test]
 async fn zones_keep_to_themselves() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     f.ask(registration("a", 0, "1:1", &["T"]).with_ext("__ZONE_NAME", "west"))
         .await;
     f.ask(registration("b", 0, "2:1", &["T"]).with_ext("__ZONE_NAME", "east"))
@@ -384,7 +384,7 @@ async fn zones_keep_to_themselves() {
 
 #[tokio::test]
 async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
-    let f = Fixture::start(|c| c.need_wait_for_service = true).await;
+    let f = TestNameServer::start(|c| c.need_wait_for_service = true).await;
     f.ask(registration("b", 0, "1:1", &["T"])).await;
     let reply = f.route("T").await;
     assert_eq!(
@@ -402,14 +402,14 @@ async fn clients_outside_get_other_addresses() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = free.local_addr().unwrap().port();
     drop(free);
-    let fixture = Fixture::start(|config| config.external_listen_port = port).await;
+    let fixture = TestNameServer::start(|config| config.external_listen_port = port).await;
     for (name, address) in [("a", "10.0.0.1:10911"), ("b", "10.0.0.2:10911")] {
         let answer = fixture.ask(registration(name, 0, address, &["t"])).await;
         assert_eq!(answer.code, response::SUCCESS);
     }
     let outside = format!("127.0.0.1:{port}");
     let ask = async |command: RemotingCommand| {
-        let answer = fixture.client.invoke(&outside, command, PATIENCE).await;
+        let answer = fixture.client.invoke(&outside, command, TIMEOUT).await;
         answer.unwrap()
     };
     let route = || RemotingCommand::request(request::GET_ROUTEINFO_BY_TOPIC).with_ext("topic", "t");
@@ -438,7 +438,7 @@ async fn clients_outside_get_other_addresses() {
 
 #[tokio::test]
 async fn unknown_codes_are_answered_and_oneway_is_not() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let reply = f.ask(RemotingCommand::request(9999)).await;
     assert_eq!(
         (reply.code, reply.remark.as_deref()),
@@ -478,13 +478,13 @@ async fn the_default_port_of_probes_keeps_no_other_name_server_from_starting() {
         .local_addr()
         .unwrap()
         .port();
-    let first = Fixture::start(|c| {
+    let first = TestNameServer::start(|c| {
         c.http_port = free;
         c.http_port_by_default = true;
     })
     .await;
     assert_eq!(first.server.http_address().map(|a| a.port()), Some(free));
-    let second = Fixture::start(|c| {
+    let second = TestNameServer::start(|c| {
         c.listen_port = free;
         c.http_port = first.server.address().port();
         c.http_port_by_default = true;
@@ -501,7 +501,7 @@ async fn probes_and_metrics() {
         .local_addr()
         .unwrap()
         .port();
-    let f = Fixture::start(|c| c.http_port = free).await;
+    let f = TestNameServer::start(|c| c.http_port = free).await;
     let http = f.server.http_address().unwrap();
     assert!(get(http, "/livez").starts_with("HTTP/1.1 200"));
     let waiting = get(http, "/readyz");
@@ -527,7 +527,7 @@ async fn probes_and_metrics() {
 
 #[tokio::test]
 async fn a_port_in_use_is_one_clear_line() {
-    let f = Fixture::start(|_| {}).await;
+    let f = TestNameServer::start(|_| {}).await;
     let mut second = config(f.folder.path());
     second.listen_port = f.server.address().port();
     let Err(error @ StartError::Listen { .. }) = NameServer::start(second).await else {
@@ -634,7 +634,7 @@ async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
     let identity = rcgen::generate_simple_self_signed(["peer".to_owned()]).unwrap();
     let trusted = directory.path().join("ca.pem");
     std::fs::write(&trusted, identity.cert.pem()).unwrap();
-    let mut fixture = Fixture::start(|config| {
+    let mut fixture = TestNameServer::start(|config| {
         config.tls_options = vec![
             ("tls.server.authPeers".into(), "true".into()),
             (
@@ -662,13 +662,13 @@ async fn with_auth_peers_only_clients_with_a_certificate_change_anything() {
         let refused = fixture.ask(RemotingCommand::request(code)).await;
         assert_eq!(refused.code, response::NO_PERMISSION, "{code}");
     }
-    let pem = remoting::tls::Pem {
+    let pem = remoting::tls::PemBundle {
         certificate: identity.cert.pem(),
         key: identity.signing_key.serialize_pem(),
         trust: None,
     };
     fixture.client = RemotingClient::new(ClientConfig {
-        tls: Some(remoting::Tls::of_pem(&pem).unwrap()),
+        tls: Some(remoting::TlsContext::from_pem(&pem).unwrap()),
         ..ClientConfig::default()
     });
     for code in changes {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use clap::{Args, ValueEnum};
 use operator_core::api::PullPolicy;
-use operator_core::validate::{Defaults, USER_ID};
+use operator_core::validate::{OperatorDefaults, USER_ID};
 
 /// `operator run`
 #[derive(Args, Clone, Debug)]
@@ -26,7 +26,7 @@ pub struct RunArgs {
         value_enum,
         default_value = "IfNotPresent"
     )]
-    pub image_pull_policy: Pull,
+    pub image_pull_policy: PullPolicyArg,
     /// Secrets for private registries, separated by commas, for clusters that name none
     #[arg(
         long,
@@ -88,7 +88,7 @@ pub enum LogFormat {
 
 /// The value for a pod spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Pull {
+pub enum PullPolicyArg {
     #[value(name = "Always")]
     Always,
     #[value(name = "IfNotPresent")]
@@ -99,14 +99,14 @@ pub enum Pull {
 
 impl RunArgs {
     /// The settings of a RocketCluster that names no image.
-    pub fn defaults(&self) -> Defaults {
-        Defaults {
+    pub fn defaults(&self) -> OperatorDefaults {
+        OperatorDefaults {
             repository: self.image_repository.clone(),
             tag: self.image_tag.clone(),
             pull_policy: match self.image_pull_policy {
-                Pull::Always => PullPolicy::Always,
-                Pull::IfNotPresent => PullPolicy::IfNotPresent,
-                Pull::Never => PullPolicy::Never,
+                PullPolicyArg::Always => PullPolicy::Always,
+                PullPolicyArg::IfNotPresent => PullPolicy::IfNotPresent,
+                PullPolicyArg::Never => PullPolicy::Never,
             },
             image_pull_secrets: list(&self.image_pull_secrets),
             user_id: Some(self.user_id).filter(|id| *id > 0),
@@ -134,14 +134,14 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Wrapped {
+    struct TestCli {
         #[command(flatten)]
         args: RunArgs,
     }
 
     fn parse(arguments: &[&str]) -> RunArgs {
         let all = ["operator"].iter().chain(arguments);
-        Wrapped::try_parse_from(all).unwrap().args
+        TestCli::try_parse_from(all).unwrap().args
     }
 
     #[test]
@@ -161,17 +161,17 @@ mod tests {
         assert_eq!(args.namespaces(), ["a", "b"]);
         assert_eq!(
             args.defaults(),
-            Defaults {
+            OperatorDefaults {
                 repository: "localhost/rocketcluster".to_owned(),
                 tag: "1".to_owned(),
                 pull_policy: PullPolicy::Never,
                 image_pull_secrets: vec!["a".to_owned()],
                 user_id: None,
-                ..Defaults::default()
+                ..OperatorDefaults::default()
             }
         );
         // The chart writes this when no namespace is listed.
         assert!(parse(&["--watch-namespaces="]).namespaces().is_empty());
-        assert!(Wrapped::try_parse_from(["operator", "--concurrency=0"]).is_err());
+        assert!(TestCli::try_parse_from(["operator", "--concurrency=0"]).is_err());
     }
 }

@@ -8,53 +8,53 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
-use operator_core::turn::Standing;
-use operator_core::validate::Defaults;
+use operator_core::upgrade_queue::UpgradeQueueEntry;
+use operator_core::validate::OperatorDefaults;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::controller::dereference::Packed;
-use crate::controller::known::Known;
-use crate::controller::secrets::Clients;
-use crate::controller::topics::Passwords;
-use crate::inspect::Inspect;
-use crate::metrics::Metrics;
+use crate::controller::secrets::ClientCache;
+use crate::controller::snapshot::PackedSnapshot;
+use crate::controller::snapshot_cache::SnapshotCache;
+use crate::controller::topics::UserSecretCache;
+use crate::inspect::ClusterAdmin;
+use crate::metrics::OperatorMetrics;
 
 /// The operator's name for the API server, as the owner of fields and the sender of events.
 pub const FIELD_MANAGER: &str = "rocketcluster-operator";
 
 /// Pause after the first failure.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause after repeated failures.
-const LONGEST_PAUSE: Duration = Duration::from_secs(120);
+const MAX_BACKOFF: Duration = Duration::from_secs(120);
 /// Time between two writes of a status if only numbers such as the lag have changed.
-const FIGURES_EVERY: Duration = Duration::from_secs(20);
+const STATS_WRITE_INTERVAL: Duration = Duration::from_secs(20);
 /// Clusters that wait for their turn list all clusters at most once in this time.
-const FLEET_AGE: Duration = Duration::from_secs(5);
+const FLEET_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Clusters that use the API server at the same time, unless the installation sets another number.
 const CONCURRENCY: usize = 8;
 /// Longest note of an event.
 const MAX_NOTE_CHARS: usize = 1_000;
 
 /// State that all reconciles share. Decisions do not depend on it, so it may be lost at any time.
-pub struct Context {
+pub struct ReconcileContext {
     pub client: Client,
-    pub defaults: Defaults,
-    pub inspect: Arc<dyn Inspect>,
-    pub metrics: Arc<Metrics>,
+    pub defaults: OperatorDefaults,
+    pub admin: Arc<dyn ClusterAdmin>,
+    pub metrics: Arc<OperatorMetrics>,
     /// Namespaces of the RocketClusters; empty: all.
     pub(crate) namespaces: Vec<String>,
     /// All clusters, as they were seen last when one of them waited for its turn to be updated. The lock is held while a
     /// cluster takes its turn.
-    pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[Standing]>)>>,
+    pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
     /// Clusters that wait use this list again for so long.
     pub(crate) fleet_age: Duration,
-    pub(crate) applied: Applied,
+    pub(crate) applied: ApplyCache,
     /// The objects of each cluster.
-    pub(crate) known: Known<Packed>,
+    pub(crate) snapshots: SnapshotCache<PackedSnapshot>,
     /// Clusters without topics, consumer groups and users as objects.
-    pub(crate) without_topics: Known<()>,
-    pub(crate) clients: Clients,
-    pub(crate) passwords: Passwords,
+    pub(crate) without_topics: SnapshotCache<()>,
+    pub(crate) clients: ClientCache,
+    pub(crate) passwords: UserSecretCache,
     /// Limits how many clusters use the API server at the same time. A cluster that only waits for its servers has no
     /// slot, so it delays no other.
     slots: Semaphore,
@@ -65,12 +65,12 @@ pub struct Context {
     written: Mutex<HashMap<(String, String), Instant>>,
 }
 
-impl Context {
+impl ReconcileContext {
     pub fn new(
         client: Client,
-        defaults: Defaults,
-        inspect: Arc<dyn Inspect>,
-        metrics: Arc<Metrics>,
+        defaults: OperatorDefaults,
+        inspect: Arc<dyn ClusterAdmin>,
+        metrics: Arc<OperatorMetrics>,
         instance: Option<String>,
         namespaces: Vec<String>,
     ) -> Self {
@@ -81,16 +81,16 @@ impl Context {
         Self {
             client,
             defaults,
-            inspect,
+            admin: inspect,
             metrics,
             namespaces,
             fleet: tokio::sync::Mutex::default(),
-            fleet_age: FLEET_AGE,
-            applied: Applied::default(),
-            known: Known::default(),
-            without_topics: Known::default(),
-            clients: Clients::default(),
-            passwords: Passwords::default(),
+            fleet_age: FLEET_CACHE_TTL,
+            applied: ApplyCache::default(),
+            snapshots: SnapshotCache::default(),
+            without_topics: SnapshotCache::default(),
+            clients: ClientCache::default(),
+            passwords: UserSecretCache::default(),
             slots: Semaphore::new(CONCURRENCY),
             reporter,
             failures: Mutex::default(),
@@ -108,25 +108,25 @@ impl Context {
     }
 
     /// Waits until the API server may be used for one more cluster.
-    pub(crate) async fn slot(&self) -> Option<SemaphorePermit<'_>> {
+    pub(crate) async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
         self.slots.acquire().await.ok()
     }
 
     /// Whether the numbers in a status are old enough to be written again.
-    pub(crate) fn figures_due(&self, namespace: &str, name: &str) -> bool {
+    pub(crate) fn stats_due(&self, namespace: &str, name: &str) -> bool {
         let Ok(written) = self.written.lock() else {
             return false;
         };
         written
             .get(&(namespace.to_owned(), name.to_owned()))
-            .is_none_or(|at| at.elapsed() >= FIGURES_EVERY)
+            .is_none_or(|at| at.elapsed() >= STATS_WRITE_INTERVAL)
     }
 
     /// Notes that the status was written.
-    pub(crate) fn figures_written(&self, namespace: &str, name: &str) {
+    pub(crate) fn mark_stats_written(&self, namespace: &str, name: &str) {
         if let Ok(mut written) = self.written.lock() {
-            if written.len() >= MAX_REMEMBERED {
+            if written.len() >= MAX_CACHE_ENTRIES {
                 written.clear();
             }
             written.insert((namespace.to_owned(), name.to_owned()), Instant::now());
@@ -134,7 +134,7 @@ impl Context {
     }
 
     /// Sends an event to the user. A failure is only logged.
-    pub(crate) async fn tell(
+    pub(crate) async fn record_event(
         &self,
         about: &ObjectReference,
         type_: EventType,
@@ -158,21 +158,21 @@ impl Context {
     }
 
     /// The pause after one more failure of this object.
-    pub(crate) fn pause(&self, namespace: &str, name: &str) -> Duration {
+    pub(crate) fn next_backoff(&self, namespace: &str, name: &str) -> Duration {
         let Ok(mut failures) = self.failures.lock() else {
-            return LONGEST_PAUSE;
+            return MAX_BACKOFF;
         };
         let count = failures
             .entry((namespace.to_owned(), name.to_owned()))
             .or_insert(0);
         *count = count.saturating_add(1);
-        FIRST_PAUSE
+        INITIAL_BACKOFF
             .saturating_mul(1 << (*count - 1).min(16))
-            .min(LONGEST_PAUSE)
+            .min(MAX_BACKOFF)
     }
 
     /// Forgets the failures of an object that was reconciled or deleted.
-    pub(crate) fn recovered(&self, namespace: &str, name: &str) {
+    pub(crate) fn reset_backoff(&self, namespace: &str, name: &str) {
         if let Ok(mut failures) = self.failures.lock() {
             failures.remove(&(namespace.to_owned(), name.to_owned()));
         }
@@ -182,12 +182,12 @@ impl Context {
 /// Remembers what was applied last, and the resulting version of the object. So a reconcile of an unchanged cluster
 /// writes nothing.
 #[derive(Default)]
-pub(crate) struct Applied(Mutex<HashMap<ObjectKey, Entry>>);
+pub(crate) struct ApplyCache(Mutex<HashMap<ObjectKey, ApplyCacheEntry>>);
 
 /// Namespace, kind, name.
 pub(crate) type ObjectKey = (String, &'static str, String);
 
-struct Entry {
+struct ApplyCacheEntry {
     /// Hash of the object as it was applied.
     text: u64,
     resource_version: String,
@@ -200,11 +200,11 @@ fn hash(text: &str) -> u64 {
 }
 
 /// Limit of remembered objects. When it is reached, all are forgotten and applied once more.
-const MAX_REMEMBERED: usize = 100_000;
+const MAX_CACHE_ENTRIES: usize = 100_000;
 
-impl Applied {
+impl ApplyCache {
     /// Whether exactly this text was applied last, and the object has not changed since.
-    pub(crate) fn still_holds(&self, key: &ObjectKey, text: &str, live: Option<&str>) -> bool {
+    pub(crate) fn is_current(&self, key: &ObjectKey, text: &str, live: Option<&str>) -> bool {
         let Ok(entries) = self.0.lock() else {
             return false;
         };
@@ -213,17 +213,17 @@ impl Applied {
         })
     }
 
-    pub(crate) fn remember(&self, key: ObjectKey, text: &str, resource_version: Option<String>) {
+    pub(crate) fn insert(&self, key: ObjectKey, text: &str, resource_version: Option<String>) {
         let Ok(mut entries) = self.0.lock() else {
             return;
         };
-        if entries.len() >= MAX_REMEMBERED {
+        if entries.len() >= MAX_CACHE_ENTRIES {
             entries.clear();
         }
         match resource_version {
             Some(resource_version) => entries.insert(
                 key,
-                Entry {
+                ApplyCacheEntry {
                     text: hash(text),
                     resource_version,
                 },
@@ -232,7 +232,7 @@ impl Applied {
         };
     }
 
-    pub(crate) fn forget(&self, key: &ObjectKey) {
+    pub(crate) fn invalidate(&self, key: &ObjectKey) {
         if let Ok(mut entries) = self.0.lock() {
             entries.remove(key);
         }

@@ -33,7 +33,7 @@ impl Error {
     }
 
     /// Whether the next attempt fails as well, until the user does something.
-    pub(crate) fn is_refusal(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,
             Self::Api { source, .. } => {
@@ -44,11 +44,11 @@ impl Error {
 }
 
 /// Adds to an error what the operator was doing.
-pub(crate) trait During<T> {
+pub(crate) trait KubeResultExt<T> {
     fn during(self, action: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
-impl<T> During<T> for Result<T, kube::Error> {
+impl<T> KubeResultExt<T> for Result<T, kube::Error> {
     fn during(self, action: impl FnOnce() -> String) -> Result<T, Error> {
         self.map_err(|source| Error::Api {
             action: action(),

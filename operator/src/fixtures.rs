@@ -1,4 +1,4 @@
-//! A simulated Kubernetes: objects in a map, server-side apply, and preconditions. [`Fake::tick`] does the next step of
+//! A simulated Kubernetes: objects in a map, server-side apply, and preconditions. [`FakeKube::tick`] does the next step of
 //! all other programs: the StatefulSet controller, the kubelet, and the servers in the pods. Time passes only with
 //! `tick`.
 
@@ -14,25 +14,28 @@ use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use operator_core::build::config_hash;
-use operator_core::plan::scaling::CopyTables;
-use operator_core::plan::{Member, MemberChange, Peer, Replication, ServerReport, SlaveSeen};
-use operator_core::validate::Defaults;
+use operator_core::plan::scaling::MetadataCopy;
+use operator_core::plan::{
+    MembershipChange, ObservedSlave, RaftMemberStatus, RaftPeerStatus, ReplicationStatus,
+    ServerReport,
+};
+use operator_core::validate::OperatorDefaults;
 use remoting::RemotingClient;
 use serde_json::{Value, json};
 
-use self::chaos::Fault;
-use crate::context::Context;
-use crate::inspect::{self, Inspect, is_master};
-use crate::metrics::Metrics;
+use self::chaos::CallFault;
+use crate::context::ReconcileContext;
+use crate::inspect::{self, ClusterAdmin, is_master};
+use crate::metrics::OperatorMetrics;
 
 /// Plural, namespace, name.
-type Key = (String, String, String);
+type FakeObjectKey = (String, String, String);
 
 #[derive(Clone, Default)]
-pub(crate) struct State {
-    pub(crate) objects: BTreeMap<Key, Value>,
+pub(crate) struct FakeKubeState {
+    pub(crate) objects: BTreeMap<FakeObjectKey, Value>,
     /// The fields that each field manager applied last.
-    applied: BTreeMap<Key, Value>,
+    applied: BTreeMap<FakeObjectKey, Value>,
     last_number: u64,
     /// Calls that change something, such as `PATCH services/demo-namesrv`, without events.
     pub(crate) writes: Vec<String>,
@@ -42,7 +45,7 @@ pub(crate) struct State {
     pub(crate) warnings: Vec<String>,
     calls: usize,
     /// The write with this number fails, before or after it takes effect.
-    pub(crate) crash: Option<(usize, Crash)>,
+    pub(crate) crash: Option<(usize, CrashPoint)>,
     pub(crate) crashed: bool,
     /// Brokers that the name servers do not list.
     pub(crate) unregistered: BTreeSet<String>,
@@ -60,7 +63,7 @@ pub(crate) struct State {
     /// The highest number of pods of one broker group that were restarting at the same time.
     pub(crate) worst_of_group: usize,
     /// Dledger groups, by StatefulSet.
-    pub(crate) elected: BTreeMap<String, Elected>,
+    pub(crate) elected: BTreeMap<String, FakeRaftGroup>,
     /// Forbidden things that happened.
     pub(crate) violations: Vec<String>,
     /// The current values of keys in running brokers, by pod.
@@ -80,10 +83,10 @@ pub(crate) struct State {
     /// Clusters whose servers do not answer before the time limit.
     pub(crate) unreachable: BTreeSet<String>,
     /// All versions of the RocketClusters. A watch may be late.
-    versions: BTreeMap<Key, Vec<Value>>,
-    pub(crate) chaos: Option<chaos::Chaos>,
+    versions: BTreeMap<FakeObjectKey, Vec<Value>>,
+    pub(crate) chaos: Option<chaos::ChaosState>,
     /// Topics, consumer groups and unread messages of broker groups.
-    pub(crate) stores: groups::Stores,
+    pub(crate) stores: groups::FakeBrokerStores,
     /// Kinds that the operator may not read.
     pub(crate) forbidden: BTreeSet<&'static str>,
     /// The answer of a webhook that refuses every Ingress.
@@ -94,7 +97,7 @@ pub(crate) struct State {
 
 /// The common state of a dledger group.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Elected {
+pub(crate) struct FakeRaftGroup {
     /// Whether each member is a voter, by id.
     pub(crate) members: BTreeMap<String, bool>,
     pub(crate) leader: Option<String>,
@@ -106,13 +109,13 @@ pub(crate) struct Elected {
 const CATCH_UP_TICKS: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Crash {
+pub(crate) enum CrashPoint {
     Before,
     After,
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Fake(Arc<Mutex<State>>);
+pub(crate) struct FakeKube(Arc<Mutex<FakeKubeState>>);
 
 const NAMESPACE: &str = "shop";
 /// Kinds whose objects have a number that grows with each change of their spec.
@@ -125,29 +128,29 @@ const WITH_GENERATION: [&str; 6] = [
     "ingresses",
 ];
 
-impl Fake {
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+impl FakeKube {
+    pub(crate) fn state(&self) -> MutexGuard<'_, FakeKubeState> {
         self.0.lock().unwrap()
     }
 
     /// The state of a new operator process.
-    pub(crate) fn context(&self) -> Arc<Context> {
-        self.context_of(Defaults::default())
+    pub(crate) fn context(&self) -> Arc<ReconcileContext> {
+        self.context_of(OperatorDefaults::default())
     }
 
     /// The same for an operator that was installed with other defaults, for example a new version.
-    pub(crate) fn context_of(&self, defaults: Defaults) -> Arc<Context> {
+    pub(crate) fn context_of(&self, defaults: OperatorDefaults) -> Arc<ReconcileContext> {
         let fake = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let fake = fake.clone();
-            async move { Ok::<_, std::convert::Infallible>(fake.answer(request).await) }
+            async move { Ok::<_, std::convert::Infallible>(fake.handle_request(request).await) }
         });
         let client = Client::new(service, "default");
-        let mut context = Context::new(
+        let mut context = ReconcileContext::new(
             client,
             defaults,
             Arc::new(self.clone()),
-            Arc::new(Metrics::default()),
+            Arc::new(OperatorMetrics::default()),
             Some("test".to_owned()),
             vec![NAMESPACE.to_owned()],
         );
@@ -163,7 +166,7 @@ impl Fake {
             json!({
                 "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster",
                 "metadata": {"name": name, "namespace": NAMESPACE, "uid": format!("uid-of-{name}")},
-                "status": operator_core::api::new_status(),
+                "status": operator_core::api::initial_status(),
             })
         });
         if object["spec"] != spec {
@@ -203,7 +206,7 @@ impl Fake {
     }
 
     /// All objects without counters and versions, to compare two states.
-    pub(crate) fn essence(&self) -> BTreeMap<String, Value> {
+    pub(crate) fn normalized_objects(&self) -> BTreeMap<String, Value> {
         let state = self.state();
         let essential = state
             .objects
@@ -231,7 +234,7 @@ impl Fake {
     }
 
     /// Lets the changing call fail that comes `calls` calls from now.
-    pub(crate) fn crash_soon(&self, calls: usize, when: Crash) {
+    pub(crate) fn crash_after(&self, calls: usize, when: CrashPoint) {
         let mut state = self.state();
         let at = state.calls + calls;
         state.crash = Some((at, when));
@@ -247,7 +250,7 @@ impl Fake {
     /// become ready.
     pub(crate) fn tick(&self) {
         let mut state = self.state();
-        let sets: Vec<(Key, Value)> = state
+        let sets: Vec<(FakeObjectKey, Value)> = state
             .objects
             .iter()
             .filter(|((plural, ..), _)| plural == "statefulsets")
@@ -307,7 +310,7 @@ impl Fake {
             .objects
             .retain(|(plural, _, name), _| plural != "pods" || keep.contains(name));
         state.elect();
-        state.look_for_violations(&keep);
+        state.check_invariants(&keep);
         state.there_now = if away == 0 { wanted } else { 0 };
         if away == 0 && wanted > 0 {
             state.all_were_there = true;
@@ -316,7 +319,7 @@ impl Fake {
         }
     }
 
-    async fn answer(&self, request: Request<Body>) -> Response<Body> {
+    async fn handle_request(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let body = body.collect_bytes().await.unwrap();
         let body: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
@@ -335,11 +338,11 @@ impl Fake {
             segments.get(at + 3).copied(),
             segments.get(at + 4).copied(),
         );
-        let fault = self.disturb(parts.method == Method::GET);
+        let fault = self.inject_fault(parts.method == Method::GET);
         let mut state = self.state();
         match fault {
-            Some(Fault::Refused(code)) => return failure(code, "not now"),
-            Some(Fault::AnswerLost) if plural != "events" => {
+            Some(CallFault::Refused(code)) => return failure(code, "not now"),
+            Some(CallFault::AnswerLost) if plural != "events" => {
                 let query = parts.uri.query().unwrap_or_default();
                 state.perform(&parts.method, plural, name, sub, query, body);
                 return failure(500, "the connection was closed");
@@ -370,7 +373,7 @@ impl Fake {
             .filter(|(at, _)| *at == call && parts.method != Method::GET);
         if let Some((_, crash)) = crash {
             state.crashed = true;
-            if crash == Crash::After {
+            if crash == CrashPoint::After {
                 state.perform(
                     &parts.method,
                     plural,
@@ -393,7 +396,7 @@ impl Fake {
     }
 }
 
-fn key(plural: &str, name: &str) -> Key {
+fn key(plural: &str, name: &str) -> FakeObjectKey {
     (plural.to_owned(), NAMESPACE.to_owned(), name.to_owned())
 }
 
@@ -410,16 +413,16 @@ fn pairs(file: &str) -> BTreeMap<String, String> {
 }
 
 /// Splits `demo-broker-0-2` into `demo-broker-0` and `2`.
-fn place(pod: &str) -> (String, String) {
+fn split_pod_name(pod: &str) -> (String, String) {
     let (set, ordinal) = pod.rsplit_once('-').unwrap();
     (set.to_owned(), ordinal.to_owned())
 }
 
-impl State {
+impl FakeKubeState {
     /// Each Deployment has the pods that it asks for. They are not simulated.
     fn run_deployments(&mut self) {
         let all = self.objects.iter();
-        let deployments: Vec<(Key, Value)> = all
+        let deployments: Vec<(FakeObjectKey, Value)> = all
             .filter(|((plural, ..), _)| plural == "deployments")
             .map(|(key, object)| (key.clone(), object.clone()))
             .collect();
@@ -438,7 +441,7 @@ impl State {
             .then(|| pairs(annotations["started-with"].as_str().unwrap_or_default()))
     }
 
-    fn elects(&self, pod: &str) -> bool {
+    fn is_dledger(&self, pod: &str) -> bool {
         let file = self.running(pod).unwrap_or_default();
         file.contains_key("enableDLegerCommitLog")
     }
@@ -458,7 +461,7 @@ impl State {
         if !file.contains_key("enableDLegerCommitLog") {
             return true;
         }
-        let (set, ordinal) = place(pod);
+        let (set, ordinal) = split_pod_name(pod);
         let group = self.elected.get(&set);
         group.is_some_and(|g| {
             g.leader.is_some() && g.members.get(&format!("n{ordinal}")) == Some(&true)
@@ -482,10 +485,10 @@ impl State {
             .keys()
             .filter(|(plural, ..)| plural == "pods")
             .map(|(.., name)| name.clone())
-            .filter(|pod| self.elects(pod))
+            .filter(|pod| self.is_dledger(pod))
             .collect();
         for pod in &pods {
-            let (set, _) = place(pod);
+            let (set, _) = split_pod_name(pod);
             let file = self.running(pod).unwrap_or_default();
             let group = self.elected.entry(set).or_default();
             if group.members.is_empty() {
@@ -534,11 +537,11 @@ impl State {
         }
     }
 
-    fn look_for_violations(&mut self, keep: &BTreeSet<String>) {
+    fn check_invariants(&mut self, keep: &BTreeSet<String>) {
         let gone: Vec<String> = self.known.difference(keep).cloned().collect();
         for pod in gone {
             self.known.remove(&pod);
-            let (set, ordinal) = place(&pod);
+            let (set, ordinal) = split_pod_name(&pod);
             if let Some(group) = self.elected.get(&set)
                 && group.members.contains_key(&format!("n{ordinal}"))
             {
@@ -547,7 +550,7 @@ impl State {
             }
             let slaves = keep
                 .iter()
-                .filter(|p| place(p).0 == set && !p.ends_with("-0"));
+                .filter(|p| split_pod_name(p).0 == set && !p.ends_with("-0"));
             let bare = slaves.count() == 0;
             let master = self.running(&format!("{set}-0")).unwrap_or_default();
             if bare
@@ -564,7 +567,7 @@ impl State {
         let now_ready: Vec<String> = keep.iter().filter(|name| ready(name)).cloned().collect();
         let mut away: BTreeMap<String, usize> = BTreeMap::new();
         for pod in self.known.iter().filter(|pod| !now_ready.contains(pod)) {
-            let (set, ordinal) = place(pod);
+            let (set, ordinal) = split_pod_name(pod);
             // A member that the group has removed no longer belongs to it.
             let id = format!("n{ordinal}");
             let group = self.elected.get(&set);
@@ -577,9 +580,9 @@ impl State {
         self.known.extend(now_ready);
     }
 
-    fn replication(&self, pod: &str) -> Replication {
+    fn replication(&self, pod: &str) -> ReplicationStatus {
         let file = self.running(pod).unwrap_or_default();
-        let (set, ordinal) = place(pod);
+        let (set, ordinal) = split_pod_name(pod);
         let lag_of = |pod: &str| {
             let ticks = i64::from(self.behind.get(pod).copied().unwrap_or(0));
             self.lag.get(pod).copied().unwrap_or(0) + (ticks << 30)
@@ -587,41 +590,44 @@ impl State {
         if let Some(group) = self.elected.get(&set) {
             let id = format!("n{ordinal}");
             let active = self.active(&set);
-            let peers = group.members.iter().map(|(peer, votes)| Peer {
+            let peers = group.members.iter().map(|(peer, votes)| RaftPeerStatus {
                 id: peer.clone(),
                 lag_bytes: lag_of(&format!("{set}-{}", peer.trim_start_matches('n'))),
                 voter: *votes,
                 active: active.contains(peer),
-                sure: true,
+                recovered: true,
             });
-            return Replication::Member(Member {
+            return ReplicationStatus::Member(RaftMemberStatus {
                 leads: group.leader.as_ref() == Some(&id),
                 id,
                 term: group.term,
                 peers: peers.collect(),
-                ..Member::default()
+                ..RaftMemberStatus::default()
             });
         }
         const END: i64 = 1 << 40;
         match file.get("brokerRole").map(String::as_str) {
-            Some("SLAVE") => Replication::Slave {
+            Some("SLAVE") => ReplicationStatus::Slave {
                 end: END - lag_of(pod),
             },
             Some(_) => {
                 let slaves = self.objects.iter().filter(|((plural, _, name), object)| {
-                    plural == "pods" && place(name).0 == set && name != pod && is_ready(object)
+                    plural == "pods"
+                        && split_pod_name(name).0 == set
+                        && name != pod
+                        && is_ready(object)
                 });
-                Replication::Master {
+                ReplicationStatus::Master {
                     end: END,
                     slaves: slaves
-                        .map(|(_, object)| SlaveSeen {
+                        .map(|(_, object)| ObservedSlave {
                             ip: object["status"]["podIP"].as_str().unwrap().to_owned(),
                             in_sync: true,
                         })
                         .collect(),
                 }
             }
-            None => Replication::Unknown,
+            None => ReplicationStatus::Unknown,
         }
     }
 
@@ -631,7 +637,7 @@ impl State {
     }
 
     /// Stores an object with a new version, if it has changed.
-    fn put(&mut self, key: Key, mut object: Value) {
+    fn put(&mut self, key: FakeObjectKey, mut object: Value) {
         let before = self.objects.get(&key);
         if WITH_GENERATION.contains(&key.0.as_str()) {
             let is_new = before.is_none_or(|before| before["spec"] != object["spec"]);
@@ -723,7 +729,7 @@ impl State {
                 if let Some(why) = &self.evicts_none {
                     return failure(429, why);
                 }
-                if let Some(other) = self.away_in_group_of(name) {
+                if let Some(other) = self.unready_sibling(name) {
                     return failure(429, &format!("the budget needs {other}"));
                 }
                 let wanted = &body["deleteOptions"]["preconditions"]["uid"];
@@ -731,7 +737,7 @@ impl State {
                     return failure(409, "the uid differs");
                 }
                 if !is_dry {
-                    self.look_for_haste(name);
+                    self.check_eviction_safety(name);
                     self.objects.remove(&key);
                 }
                 respond(
@@ -783,7 +789,7 @@ impl State {
                 self.objects.remove(&key);
                 if plural == "statefulsets" && orphans {
                     for ((plural, _, pod), object) in &mut self.objects {
-                        if plural == "pods" && place(pod).0 == name {
+                        if plural == "pods" && split_pod_name(pod).0 == name {
                             object["metadata"]["ownerReferences"] = json!([]);
                         }
                     }
@@ -820,15 +826,15 @@ impl State {
     }
 
     /// The last whole copy of a group must stay, and so must the one that the others copy.
-    fn volume_is_deleted(&mut self, claim: Key) {
+    fn volume_is_deleted(&mut self, claim: FakeObjectKey) {
         let pod = claim.2.trim_start_matches("data-").to_owned();
-        let (set, ordinal) = place(&pod);
+        let (set, ordinal) = split_pod_name(&pod);
         let leads = match self.elected.get(&set) {
             Some(group) => group.leader.as_deref() == Some(&format!("n{ordinal}")),
             None => ordinal == "0",
         };
         let pods = self.objects.keys().filter(|(plural, ..)| plural == "pods");
-        let mut others = pods.filter(|(.., name)| *name != pod && place(name).0 == set);
+        let mut others = pods.filter(|(.., name)| *name != pod && split_pod_name(name).0 == set);
         let is_whole = |name: &str| self.running(name).is_some() && !self.behind.contains_key(name);
         if leads || !others.any(|(.., name)| is_whole(name)) {
             let violation = format!("{pod} loses its volume, and nobody has a copy");
@@ -901,7 +907,7 @@ impl State {
 
     fn apply(
         &mut self,
-        key: Key,
+        key: FakeObjectKey,
         there: Option<Value>,
         sub: Option<&str>,
         body: Value,
@@ -1029,12 +1035,15 @@ fn failure(code: u16, message: &str) -> Response<Body> {
     )
 }
 
-impl Inspect for Fake {
-    fn through(&self, _: &RemotingClient) -> Arc<dyn Inspect> {
+impl ClusterAdmin for FakeKube {
+    fn with_client(&self, _: &RemotingClient) -> Arc<dyn ClusterAdmin> {
         Arc::new(self.clone())
     }
 
-    fn inspect(&self, request: inspect::Request) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
+    fn inspect(
+        &self,
+        request: inspect::InspectRequest,
+    ) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
         let state = self.state();
         let mut names = request.name_servers.iter().map(|target| &target.pod);
         let is_slow = |pod: &String| state.unreachable.iter().any(|name| pod.starts_with(name));
@@ -1060,14 +1069,14 @@ impl Inspect for Fake {
                 let pod = state.objects.get(&key("pods", &name))?;
                 let file = pod["metadata"]["annotations"]["started-with"].as_str()?;
                 let replication = state.replication(&name);
-                let told = state.told(&name, is_master(&replication));
+                let told = state.store_report(&name, is_master(&replication));
                 Some((
                     name.clone(),
                     ServerReport {
                         inventory: told.inventory.filter(|_| with_inventory),
                         unread: told.unread.filter(|_| {
                             let asked = unread.as_ref().map(|group| format!("demo-{group}"));
-                            asked == Some(place(&name).0)
+                            asked == Some(split_pod_name(&name).0)
                         }),
                         order_topics: told.order_topics,
                         config_hash: Some(config_hash(file.as_bytes())),
@@ -1104,20 +1113,20 @@ impl Inspect for Fake {
         Box::pin(std::future::ready(answer))
     }
 
-    fn copy_tables<'a>(
+    fn copy_metadata<'a>(
         &'a self,
         from: &'a str,
         to: &'a str,
-        tables: &'a CopyTables,
+        tables: &'a MetadataCopy,
     ) -> BoxFuture<'a, Result<(), String>> {
         if let Some(said) = self.fails() {
             return Box::pin(std::future::ready(Err(said)));
         }
-        let answer = self.state().copy_tables(from, to, tables);
+        let answer = self.state().copy_metadata(from, to, tables);
         Box::pin(std::future::ready(answer))
     }
 
-    fn order_topics<'a>(
+    fn set_order_topics<'a>(
         &'a self,
         name_servers: &'a [String],
         lists: &'a BTreeMap<String, String>,
@@ -1127,7 +1136,7 @@ impl Inspect for Fake {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn announce<'a>(
+    fn publish_external_addresses<'a>(
         &'a self,
         name_server: &'a str,
         addresses: &'a BTreeMap<String, String>,
@@ -1141,7 +1150,7 @@ impl Inspect for Fake {
     fn change_members<'a>(
         &'a self,
         leader: &'a str,
-        change: &'a MemberChange,
+        change: &'a MembershipChange,
     ) -> BoxFuture<'a, Result<(), String>> {
         if let Some(said) = self.fails() {
             return Box::pin(std::future::ready(Err(said)));
@@ -1153,7 +1162,7 @@ impl Inspect for Fake {
         let crash = state.crash.filter(|(at, _)| *at == call);
         state.crashed |= crash.is_some();
         let mut answer = Ok(());
-        if crash.is_none_or(|(_, crash)| crash == Crash::After) {
+        if crash.is_none_or(|(_, crash)| crash == CrashPoint::After) {
             answer = state.change_members(leader, change);
         }
         if crash.is_some() {
@@ -1163,7 +1172,7 @@ impl Inspect for Fake {
     }
 }
 
-impl State {
+impl FakeKubeState {
     fn pod_at(&self, address: &str) -> String {
         let ip = address.rsplit_once(':').unwrap().0;
         let found = self
@@ -1173,8 +1182,8 @@ impl State {
         found.unwrap().0.2.clone()
     }
 
-    fn change_members(&mut self, leader: &str, change: &MemberChange) -> Result<(), String> {
-        let (set, ordinal) = place(&self.pod_at(leader));
+    fn change_members(&mut self, leader: &str, change: &MembershipChange) -> Result<(), String> {
+        let (set, ordinal) = split_pod_name(&self.pod_at(leader));
         let active = self.active(&set);
         let group = self.elected.get_mut(&set).unwrap();
         if group.leader != Some(format!("n{ordinal}")) {
@@ -1182,14 +1191,14 @@ impl State {
         }
         let learns = group.members.values().any(|votes| !votes);
         match change {
-            MemberChange::Transfer { to } => {
+            MembershipChange::Transfer { to } => {
                 if !active.contains(to) {
                     return Err(format!("{to} has not caught up"));
                 }
                 group.leader = Some(to.clone());
                 group.term += 1;
             }
-            MemberChange::Add { id, address } => {
+            MembershipChange::Add { id, address } => {
                 let pod = format!("{set}-{}", id.trim_start_matches('n'));
                 assert!(
                     address.starts_with(&format!("{pod}.{set}.{NAMESPACE}.svc:")),
@@ -1201,7 +1210,7 @@ impl State {
                 group.members.entry(id.clone()).or_insert(false);
                 self.behind.insert(pod, CATCH_UP_TICKS);
             }
-            MemberChange::Remove { id } => {
+            MembershipChange::Remove { id } => {
                 if group.leader.as_ref() == Some(id) {
                     return Err("the leader cannot remove itself".to_owned());
                 }

@@ -10,21 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::{Admin, EXTERNAL_ADDRESSES};
+use admin::{AdminClient, EXTERNAL_ADDRESSES};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use operator_core::keys;
-use operator_core::plan::scaling::{CopyTables, Unread};
-use operator_core::plan::{Member, MemberChange, Peer, Replication, ServerReport, SlaveSeen};
+use operator_core::plan::scaling::{BrokerBacklog, MetadataCopy};
+use operator_core::plan::{
+    MembershipChange, ObservedSlave, RaftMemberStatus, RaftPeerStatus, ReplicationStatus,
+    ServerReport,
+};
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use remoting::client::{ClientConfig, RemotingClient};
 
-use self::inventory::Inventories;
-use crate::agents;
+use self::inventory::InventoryCache;
+use crate::backup_agent;
 
 /// The servers to ask.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Request {
+pub struct InspectRequest {
     pub name_servers: Vec<NameServerTarget>,
     pub brokers: Vec<BrokerTarget>,
     /// Whether to read the topics and consumer groups of all masters, and the order topics of the name servers.
@@ -48,7 +51,7 @@ pub struct BrokerTarget {
     pub broker_name: String,
     /// The broker id that follows from the pod's ordinal; `None` in a dledger group.
     pub broker_id: Option<i64>,
-    pub copies: Copies,
+    pub copies: ReplicationQuery,
     /// `advertisedHost` in its file, which is different for each broker.
     pub advertised_host: String,
     /// The address that the name servers should list; `None` until its Service has an IP.
@@ -59,7 +62,7 @@ pub struct BrokerTarget {
 
 /// What to ask a broker about its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Copies {
+pub enum ReplicationQuery {
     /// The group has one broker.
     #[default]
     None,
@@ -70,12 +73,12 @@ pub enum Copies {
 }
 
 /// Requests to servers; tests replace this trait. Errors are sentences.
-pub trait Inspect: Send + Sync + 'static {
+pub trait ClusterAdmin: Send + Sync + 'static {
     /// The same with another client, for servers that want a user or TLS.
-    fn through(&self, client: &RemotingClient) -> Arc<dyn Inspect>;
+    fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
     /// The reports of all pods that answered.
-    fn inspect(&self, request: Request) -> BoxFuture<'_, BTreeMap<String, ServerReport>>;
+    fn inspect(&self, request: InspectRequest) -> BoxFuture<'_, BTreeMap<String, ServerReport>>;
 
     /// Sets keys in the running broker at `ip:port`: either all of them or none.
     fn configure<'a>(
@@ -85,22 +88,22 @@ pub trait Inspect: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), String>>;
 
     /// Creates topics and consumer groups of one broker on another one. The addresses have the form `ip:port`.
-    fn copy_tables<'a>(
+    fn copy_metadata<'a>(
         &'a self,
         from: &'a str,
         to: &'a str,
-        tables: &'a CopyTables,
+        tables: &'a MetadataCopy,
     ) -> BoxFuture<'a, Result<(), String>>;
 
     /// Sets the queues of order topics in all these name servers.
-    fn order_topics<'a>(
+    fn set_order_topics<'a>(
         &'a self,
         name_servers: &'a [String],
         lists: &'a BTreeMap<String, String>,
     ) -> BoxFuture<'a, Result<(), String>>;
 
     /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers' own addresses.
-    fn announce<'a>(
+    fn publish_external_addresses<'a>(
         &'a self,
         name_server: &'a str,
         addresses: &'a BTreeMap<String, String>,
@@ -110,14 +113,14 @@ pub trait Inspect: Send + Sync + 'static {
     fn change_members<'a>(
         &'a self,
         leader: &'a str,
-        change: &'a MemberChange,
+        change: &'a MembershipChange,
     ) -> BoxFuture<'a, Result<(), String>>;
 }
 
 /// Limit for one request; a server that takes longer counts as not answering.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle connections are closed. Otherwise those to hundreds of clusters would need more memory than all the rest.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the operator's connections to servers.
 pub(crate) fn client_config() -> ClientConfig {
@@ -125,7 +128,7 @@ pub(crate) fn client_config() -> ClientConfig {
         connect_timeout: TIMEOUT,
         ..ClientConfig::default()
     };
-    config.limits.idle = IDLE;
+    config.limits.idle = IDLE_TIMEOUT;
     config
 }
 
@@ -133,22 +136,22 @@ pub(crate) fn client_config() -> ClientConfig {
 const IN_FLIGHT: usize = 32;
 
 /// The implementation over RocketMQ's protocol.
-pub struct Wire {
-    admin: Admin,
-    inventories: Arc<Inventories>,
+pub struct RemotingAdmin {
+    admin: AdminClient,
+    inventories: Arc<InventoryCache>,
 }
 
-impl Default for Wire {
+impl Default for RemotingAdmin {
     fn default() -> Self {
         let client = RemotingClient::new(client_config());
         Self::with(client, Arc::default())
     }
 }
 
-impl Wire {
+impl RemotingAdmin {
     /// Tells a broker which groups read its new topics. Otherwise it would not know those that are offline, and would count none of its
     /// messages as unread when it is to be removed.
-    async fn note_readers(
+    async fn register_consumer_groups(
         &self,
         from: &str,
         to: &str,
@@ -168,20 +171,20 @@ impl Wire {
         Ok(())
     }
 
-    fn with(client: RemotingClient, inventories: Arc<Inventories>) -> Self {
+    fn with(client: RemotingClient, inventories: Arc<InventoryCache>) -> Self {
         Self {
-            admin: Admin::new(client, "").with_timeout(TIMEOUT),
+            admin: AdminClient::new(client, "").with_timeout(TIMEOUT),
             inventories,
         }
     }
 }
 
-impl Inspect for Wire {
-    fn through(&self, client: &RemotingClient) -> Arc<dyn Inspect> {
+impl ClusterAdmin for RemotingAdmin {
+    fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin> {
         Arc::new(Self::with(client.clone(), Arc::clone(&self.inventories)))
     }
 
-    fn inspect(&self, request: Request) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
+    fn inspect(&self, request: InspectRequest) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
         Box::pin(async move {
             let with_inventory = request.inventory;
             let unread = request.unread.as_deref();
@@ -209,11 +212,12 @@ impl Inspect for Wire {
                 let mut report = self.broker(&target, tables).await;
                 if let Some(report) = report.as_mut().filter(|r| is_master(&r.replication)) {
                     if with_inventory {
-                        report.inventory = self.inventories.of(&self.admin, &target.address).await;
+                        report.inventory =
+                            self.inventories.fetch(&self.admin, &target.address).await;
                     }
                     if unread == Some(target.broker_name.as_str()) {
                         let told = self.admin.unread_messages(&target.address).await;
-                        report.unread = told.ok().and_then(|answer| Unread::read(&answer));
+                        report.unread = told.ok().and_then(|answer| BrokerBacklog::read(&answer));
                     }
                 }
                 if report.is_none() {
@@ -239,33 +243,33 @@ impl Inspect for Wire {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let told = self.admin.update_broker_config(broker, changes).await;
-            told.map(drop).map_err(sentence)
+            told.map(drop).map_err(error_message)
         })
     }
 
-    fn copy_tables<'a>(
+    fn copy_metadata<'a>(
         &'a self,
         from: &'a str,
         to: &'a str,
-        tables: &'a CopyTables,
+        tables: &'a MetadataCopy,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             // A group takes messages as soon as it has the topics. Then clients need their users.
             if self.admin.client().signs() {
                 let users = self.admin.copy_missing_users(from, to);
-                users.await.map_err(sentence)?;
+                users.await.map_err(error_message)?;
             }
             let topics = self.admin.copy_topics(from, to, &tables.topics);
-            topics.await.map_err(sentence)?;
+            topics.await.map_err(error_message)?;
             let groups = &tables.consumer_groups;
             let groups = self.admin.copy_subscription_groups(from, to, groups);
-            groups.await.map_err(sentence)?;
-            let noted = self.note_readers(from, to, &tables.topics);
-            noted.await.map_err(sentence)
+            groups.await.map_err(error_message)?;
+            let noted = self.register_consumer_groups(from, to, &tables.topics);
+            noted.await.map_err(error_message)
         })
     }
 
-    fn order_topics<'a>(
+    fn set_order_topics<'a>(
         &'a self,
         name_servers: &'a [String],
         lists: &'a BTreeMap<String, String>,
@@ -274,14 +278,14 @@ impl Inspect for Wire {
             for name_server in name_servers {
                 for (topic, list) in lists {
                     let set = self.admin.put_kv_on(name_server, ORDER_TOPICS, topic, list);
-                    set.await.map_err(sentence)?;
+                    set.await.map_err(error_message)?;
                 }
             }
             Ok(())
         })
     }
 
-    fn announce<'a>(
+    fn publish_external_addresses<'a>(
         &'a self,
         name_server: &'a str,
         addresses: &'a BTreeMap<String, String>,
@@ -289,16 +293,16 @@ impl Inspect for Wire {
         Box::pin(async move {
             let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
             let known = admin.kv_list_of(name_server, space).await;
-            let known = known.map_err(sentence)?;
+            let known = known.map_err(error_message)?;
             for (own, external) in addresses {
                 if known.get(own) != Some(external) {
                     let put = admin.put_kv_on(name_server, space, own, external);
-                    put.await.map_err(sentence)?;
+                    put.await.map_err(error_message)?;
                 }
             }
             for own in known.keys().filter(|own| !addresses.contains_key(*own)) {
                 let deleted = admin.delete_kv_on(name_server, space, own);
-                deleted.await.map_err(sentence)?;
+                deleted.await.map_err(error_message)?;
             }
             Ok(())
         })
@@ -307,20 +311,22 @@ impl Inspect for Wire {
     fn change_members<'a>(
         &'a self,
         leader: &'a str,
-        change: &'a MemberChange,
+        change: &'a MembershipChange,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let asked = match change {
-                MemberChange::Transfer { to } => {
+                MembershipChange::Transfer { to } => {
                     let to = Some(to.as_str()).filter(|to| !to.is_empty());
                     self.admin.dledger_transfer_leadership(leader, to).await
                 }
-                MemberChange::Add { id, address } => {
+                MembershipChange::Add { id, address } => {
                     self.admin.dledger_add_member(leader, id, address).await
                 }
-                MemberChange::Remove { id } => self.admin.dledger_remove_member(leader, id).await,
+                MembershipChange::Remove { id } => {
+                    self.admin.dledger_remove_member(leader, id).await
+                }
             };
-            asked.map_err(sentence)
+            asked.map_err(error_message)
         })
     }
 }
@@ -328,23 +334,23 @@ impl Inspect for Wire {
 /// The namespace in which name servers keep the queues of order topics.
 const ORDER_TOPICS: &str = "ORDER_TOPIC_CONFIG";
 
-pub(crate) fn is_master(replication: &Replication) -> bool {
+pub(crate) fn is_master(replication: &ReplicationStatus) -> bool {
     match replication {
-        Replication::Master { .. } => true,
-        Replication::Member(member) => member.leads,
-        Replication::Slave { .. } | Replication::Unknown => false,
+        ReplicationStatus::Master { .. } => true,
+        ReplicationStatus::Member(member) => member.leads,
+        ReplicationStatus::Slave { .. } | ReplicationStatus::Unknown => false,
     }
 }
 
 /// The server's message, or why there was no answer.
-fn sentence(error: admin::Error) -> String {
+fn error_message(error: admin::AdminError) -> String {
     match error {
-        admin::Error::Refused { remark, .. } if !remark.is_empty() => remark,
+        admin::AdminError::Refused { remark, .. } if !remark.is_empty() => remark,
         other => other.to_string(),
     }
 }
 
-impl Wire {
+impl RemotingAdmin {
     async fn name_server(&self, target: &NameServerTarget) -> Option<(ServerReport, ClusterInfo)> {
         let config = self.admin.name_server_config(&target.address).await.ok()?;
         let table = self.admin.cluster_info_of(&target.address).await.ok()?;
@@ -363,28 +369,33 @@ impl Wire {
 
     async fn broker(&self, target: &BrokerTarget, tables: &[ClusterInfo]) -> Option<ServerReport> {
         let config = self.admin.broker_config(&target.address).await.ok()?;
-        if !is_it(&config.values, target) {
+        if !is_expected_broker(&config.values, target) {
             return None;
         }
         let runtime = self.admin.broker_runtime_info(&target.address).await.ok()?;
         let replication = match target.copies {
-            Copies::None => Replication::Unknown,
-            Copies::Slaves => {
+            ReplicationQuery::None => ReplicationStatus::Unknown,
+            ReplicationQuery::Slaves => {
                 let status = self.admin.ha_status(&target.address).await.ok();
-                status.map_or(Replication::Unknown, |status| of_slaves(&status))
+                status.map_or(ReplicationStatus::Unknown, |status| {
+                    replication_from_ha(&status)
+                })
             }
-            Copies::Members => {
+            ReplicationQuery::Members => {
                 let status = self.admin.dledger_status(&target.address).await.ok();
-                status.map_or(Replication::Unknown, |status| {
-                    Replication::Member(of_member(&status))
+                status.map_or(ReplicationStatus::Unknown, |status| {
+                    ReplicationStatus::Member(member_from_dledger(&status))
                 })
             }
         };
         let not_saved = match &target.agent {
-            Some(agent) => agents::overdue(agent).await,
+            Some(agent) => backup_agent::overdue(agent).await,
             None => None,
         };
-        let listed: Vec<Option<i64>> = tables.iter().map(|table| lists(table, target)).collect();
+        let listed: Vec<Option<i64>> = tables
+            .iter()
+            .map(|table| registered_broker_id(table, target))
+            .collect();
         let expected = |id: &Option<i64>| match target.broker_id {
             Some(wanted) => *id == Some(wanted),
             None => id.is_some(),
@@ -408,13 +419,13 @@ impl Wire {
 }
 
 /// Whether the answer came from this broker. After a pod is gone, another one may have its address.
-fn is_it(values: &BTreeMap<String, String>, target: &BrokerTarget) -> bool {
+fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerTarget) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
 }
 
 /// The broker id under which a name server lists the broker's address.
-fn lists(table: &ClusterInfo, target: &BrokerTarget) -> Option<i64> {
+fn registered_broker_id(table: &ClusterInfo, target: &BrokerTarget) -> Option<i64> {
     let address = target.registered_address.as_ref()?;
     let group = table.broker_addr_table.get(&target.broker_name)?;
     let mut ids = group.broker_addrs.iter();
@@ -422,17 +433,17 @@ fn lists(table: &ClusterInfo, target: &BrokerTarget) -> Option<i64> {
         .map(|(id, _)| *id)
 }
 
-fn of_slaves(status: &HARuntimeInfo) -> Replication {
+fn replication_from_ha(status: &HARuntimeInfo) -> ReplicationStatus {
     if !status.master {
-        return Replication::Slave {
+        return ReplicationStatus::Slave {
             end: status.ha_client_runtime_info.max_offset,
         };
     }
-    let slaves = status.ha_connection_info.iter().map(|slave| SlaveSeen {
+    let slaves = status.ha_connection_info.iter().map(|slave| ObservedSlave {
         ip: ip_of(&slave.addr).to_owned(),
         in_sync: slave.in_sync,
     });
-    Replication::Master {
+    ReplicationStatus::Master {
         end: status.master_commit_log_max_offset,
         slaves: slaves.collect(),
     }
@@ -446,8 +457,8 @@ fn ip_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-fn of_member(status: &DLedgerStatus) -> Member {
-    Member {
+fn member_from_dledger(status: &DLedgerStatus) -> RaftMemberStatus {
+    RaftMemberStatus {
         id: status.self_id.clone(),
         leads: status.state == DLedgerState::Leader && status.leader_id == status.self_id,
         term: status.term,
@@ -457,12 +468,12 @@ fn of_member(status: &DLedgerStatus) -> Member {
         peers: status
             .members
             .iter()
-            .map(|member| Peer {
+            .map(|member| RaftPeerStatus {
                 id: member.id.clone(),
                 lag_bytes: member.lag_bytes,
                 voter: member.voter,
                 active: member.recently_active,
-                sure: member.sure,
+                recovered: member.sure,
             })
             .collect(),
     }
@@ -488,7 +499,7 @@ mod tests {
                 .to_vec(),
             ..HARuntimeInfo::default()
         };
-        let Replication::Master { end, slaves } = of_slaves(&status) else {
+        let ReplicationStatus::Master { end, slaves } = replication_from_ha(&status) else {
             panic!("no master");
         };
         let ips: Vec<&str> = slaves.iter().map(|s| s.ip.as_str()).collect();
@@ -508,10 +519,10 @@ mod tests {
             }],
             ..DLedgerStatus::default()
         };
-        assert!(of_member(&status).leads);
-        assert!(of_member(&status).peers[0].voter);
+        assert!(member_from_dledger(&status).leads);
+        assert!(member_from_dledger(&status).peers[0].voter);
         status.state = DLedgerState::Follower;
-        assert!(!of_member(&status).leads);
+        assert!(!member_from_dledger(&status).leads);
     }
 
     #[test]
@@ -527,7 +538,7 @@ mod tests {
             address: "10.0.0.1:10911".to_owned(),
             broker_name: "broker-0".to_owned(),
             broker_id: None,
-            copies: Copies::Members,
+            copies: ReplicationQuery::Members,
             advertised_host: "demo-broker-0-1.shop.svc".to_owned(),
             registered_address: Some("10.96.0.7:10911".to_owned()),
             agent: None,
@@ -538,10 +549,10 @@ mod tests {
             ("", true),
         ] {
             let values = [("advertisedHost".to_owned(), host.to_owned())].into();
-            assert_eq!(is_it(&values, &target), expected, "{host}");
+            assert_eq!(is_expected_broker(&values, &target), expected, "{host}");
         }
-        assert_eq!(lists(&table, &target), Some(2));
+        assert_eq!(registered_broker_id(&table, &target), Some(2));
         target.registered_address = Some("10.96.0.8:10911".to_owned());
-        assert_eq!(lists(&table, &target), None);
+        assert_eq!(registered_broker_id(&table, &target), None);
     }
 }

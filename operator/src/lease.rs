@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// What a candidate does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum LeaseAction {
     /// Take the Lease: it is ours, or free, or has not changed for its duration.
     Take,
     /// Wait: another replica holds it.
@@ -34,15 +34,15 @@ enum Next {
 
 /// What a candidate has observed of the Lease.
 #[derive(Debug, Default)]
-struct Watch {
+struct LeaseObserver {
     seen: Option<(LeaseSpec, Instant)>,
 }
 
-impl Watch {
-    fn next(&mut self, spec: &LeaseSpec, me: &str, now: Instant) -> Next {
+impl LeaseObserver {
+    fn next(&mut self, spec: &LeaseSpec, me: &str, now: Instant) -> LeaseAction {
         let holder = spec.holder_identity.as_deref().unwrap_or_default();
         if holder == me || holder.is_empty() {
-            return Next::Take;
+            return LeaseAction::Take;
         }
         match &self.seen {
             Some((seen, since)) if seen == spec => {
@@ -51,34 +51,34 @@ impl Watch {
                     .and_then(|s| u64::try_from(s).ok());
                 let duration = seconds.map_or(DURATION, Duration::from_secs);
                 if now.duration_since(*since) >= duration {
-                    Next::Take
+                    LeaseAction::Take
                 } else {
-                    Next::Wait
+                    LeaseAction::Wait
                 }
             }
             _ => {
                 self.seen = Some((spec.clone(), now));
-                Next::Wait
+                LeaseAction::Wait
             }
         }
     }
 }
 
 /// A candidate for a Lease.
-pub struct Elector {
+pub struct LeaderElector {
     api: Api<Lease>,
     name: String,
     identity: String,
-    watch: Watch,
+    watch: LeaseObserver,
 }
 
-impl Elector {
+impl LeaderElector {
     pub fn new(client: Client, namespace: &str, name: &str, identity: &str) -> Self {
         Self {
             api: Api::namespaced(client, namespace),
             name: name.to_owned(),
             identity: identity.to_owned(),
-            watch: Watch::default(),
+            watch: LeaseObserver::default(),
         }
     }
 
@@ -102,7 +102,7 @@ impl Elector {
             tokio::pin!(work);
             let lost = tokio::select! {
                 () = &mut work => false,
-                () = self.keep() => true,
+                () = self.renew_loop() => true,
             };
             if lost {
                 tracing::error!(
@@ -121,7 +121,7 @@ impl Elector {
     }
 
     /// Renews the Lease until that has failed for [`RENEW_DEADLINE`].
-    async fn keep(&mut self) {
+    async fn renew_loop(&mut self) {
         let mut renewed = Instant::now();
         while renewed.elapsed() < RENEW_DEADLINE {
             tokio::time::sleep(RETRY).await;
@@ -164,7 +164,7 @@ impl Elector {
             return Ok(true);
         };
         let spec = lease.spec.take().unwrap_or_default();
-        if self.watch.next(&spec, &self.identity, Instant::now()) == Next::Wait {
+        if self.watch.next(&spec, &self.identity, Instant::now()) == LeaseAction::Wait {
             return Ok(false);
         }
         // The write contains the resource version that was read, so if two candidates write, only one succeeds.

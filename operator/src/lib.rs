@@ -5,7 +5,7 @@
 //! name servers. This crate does not depend on the code of broker and name server; it uses only the wire protocol and
 //! the Kubernetes API.
 
-pub mod agents;
+pub mod backup_agent;
 pub mod config;
 pub mod context;
 pub mod controller;

@@ -14,13 +14,13 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Reason {
+struct ReasonLabels {
     reason: String,
 }
 
 /// A condition of a RocketCluster. The names differ from the labels that Prometheus gives the operator's own pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfCluster {
+struct ConditionLabels {
     cluster_namespace: String,
     cluster: String,
     condition: &'static str,
@@ -30,30 +30,30 @@ struct OfCluster {
 const CONDITIONS: [&str; 4] = [READY, PROGRESSING, DEGRADED, UPDATE_PENDING];
 
 /// The operator's metrics.
-pub struct Metrics {
+pub struct OperatorMetrics {
     registry: Mutex<Registry>,
     reconciles: Counter,
-    failures: Family<Reason, Counter>,
+    failures: Family<ReasonLabels, Counter>,
     seconds: Histogram,
     restarts: Counter,
-    swept: Counter,
+    pruned: Counter,
     leader: Gauge,
-    conditions: Family<OfCluster, Gauge>,
+    conditions: Family<ConditionLabels, Gauge>,
 }
 
 /// Upper bounds of the histogram. A reconcile without changes takes milliseconds; one with a server that does not
 /// answer takes some seconds.
-const SECONDS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0];
+const DURATION_BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0];
 
-impl Default for Metrics {
+impl Default for OperatorMetrics {
     fn default() -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("rocketcluster_operator")),
             reconciles: Counter::default(),
             failures: Family::default(),
-            seconds: Histogram::new(SECONDS),
+            seconds: Histogram::new(DURATION_BUCKETS),
             restarts: Counter::default(),
-            swept: Counter::default(),
+            pruned: Counter::default(),
             leader: Gauge::default(),
             conditions: Family::default(),
         };
@@ -77,7 +77,7 @@ impl Default for Metrics {
             registry.register(
                 "objects_swept",
                 "Objects deleted because they were no longer wanted",
-                metrics.swept.clone(),
+                metrics.pruned.clone(),
             );
             registry.register(
                 "leader",
@@ -94,9 +94,9 @@ impl Default for Metrics {
     }
 }
 
-fn of_cluster(namespace: &str, name: &str) -> [(OfCluster, &'static str); 4] {
+fn condition_labels(namespace: &str, name: &str) -> [(ConditionLabels, &'static str); 4] {
     CONDITIONS.map(|condition| {
-        let labels = OfCluster {
+        let labels = ConditionLabels {
             cluster_namespace: namespace.to_owned(),
             cluster: name.to_owned(),
             condition,
@@ -105,30 +105,30 @@ fn of_cluster(namespace: &str, name: &str) -> [(OfCluster, &'static str); 4] {
     })
 }
 
-impl Metrics {
-    pub(crate) fn reconciled(&self, took: Duration) {
+impl OperatorMetrics {
+    pub(crate) fn record_reconcile(&self, took: Duration) {
         self.reconciles.inc();
         self.seconds.observe(took.as_secs_f64());
     }
 
     /// Counts a reconcile that stopped on an error.
-    pub fn failed(&self, reason: &str) {
+    pub fn record_failure(&self, reason: &str) {
         self.failures
-            .get_or_create(&Reason {
+            .get_or_create(&ReasonLabels {
                 reason: reason.to_owned(),
             })
             .inc();
     }
 
-    pub(crate) fn restarted(&self) {
+    pub(crate) fn record_restart(&self) {
         self.restarts.inc();
     }
 
-    pub(crate) fn swept(&self) {
-        self.swept.inc();
+    pub(crate) fn record_prune(&self) {
+        self.pruned.inc();
     }
 
-    pub(crate) fn leads(&self, leads: bool) {
+    pub(crate) fn set_leader(&self, leads: bool) {
         self.leader.set(i64::from(leads));
         if !leads {
             // The next leader reports the clusters.
@@ -137,8 +137,8 @@ impl Metrics {
     }
 
     /// Reports the conditions of a cluster.
-    pub fn seen(&self, namespace: &str, name: &str, conditions: &[Condition]) {
-        for (labels, condition) in of_cluster(namespace, name) {
+    pub fn set_conditions(&self, namespace: &str, name: &str, conditions: &[Condition]) {
+        for (labels, condition) in condition_labels(namespace, name) {
             let is_true = |c: &Condition| c.type_ == condition && c.status == "True";
             let value = i64::from(conditions.iter().any(is_true));
             self.conditions.get_or_create(&labels).set(value);
@@ -146,8 +146,8 @@ impl Metrics {
     }
 
     /// Forgets a cluster that was deleted.
-    pub(crate) fn gone(&self, namespace: &str, name: &str) {
-        for (labels, _) in of_cluster(namespace, name) {
+    pub(crate) fn remove_cluster(&self, namespace: &str, name: &str) {
+        for (labels, _) in condition_labels(namespace, name) {
             self.conditions.remove(&labels);
         }
     }

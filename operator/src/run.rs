@@ -17,17 +17,17 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, fmt};
 
-use crate::agents;
+use crate::backup_agent;
 use crate::config::{LogFormat, RunArgs};
-use crate::context::Context;
+use crate::context::ReconcileContext;
 use crate::controller::{self, backups, topics};
-use crate::inspect::Wire;
-use crate::lease::{self, Elector};
-use crate::metrics::Metrics;
-use crate::traces::Traces;
+use crate::inspect::RemotingAdmin;
+use crate::lease::{self, LeaderElector};
+use crate::metrics::OperatorMetrics;
+use crate::traces::TracerGuard;
 
 /// Time between two returns of free memory to the system. Each takes a few milliseconds.
-const MEMORY_EVERY: Duration = Duration::from_secs(30);
+const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until it is told to stop.
 pub fn run(args: RunArgs) -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<()> {
         .build()
         .context("cannot start threads")?;
     let _inside = runtime.enter();
-    let traces = Traces::begin();
+    let traces = TracerGuard::init();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     let log = match args.log_format {
         LogFormat::Json => fmt::layer().json().with_filter(filter).boxed(),
@@ -50,7 +50,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<()> {
         Ok(traces) => (traces, None),
         Err(error) => (None, Some(error)),
     };
-    all.with(traces.as_ref().map(Traces::layer)).init();
+    all.with(traces.as_ref().map(TracerGuard::layer)).init();
     // Clusters matter more than traces.
     if let Some(error) = error {
         tracing::error!("no traces: {error:#}");
@@ -73,25 +73,25 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         stop.cancel();
     });
 
-    let metrics = Arc::new(Metrics::default());
-    let health = Arc::new(Health {
+    let metrics = Arc::new(OperatorMetrics::default());
+    let health = Arc::new(OperatorHealth {
         metrics: metrics.clone(),
         started: AtomicBool::new(false),
     });
     let _http = remoting::http::serve(args.http_address, health.clone())
         .with_context(|| format!("cannot listen on {}", args.http_address))?;
 
-    tokio::spawn(give_memory_back());
+    tokio::spawn(trim_memory());
     let client = Client::try_default()
         .await
         .context("cannot connect to the Kubernetes API")?;
     check(&client, &args).await?;
     health.started.store(true, Ordering::Relaxed);
 
-    let context = Context::new(
+    let context = ReconcileContext::new(
         client.clone(),
         args.defaults(),
-        Arc::new(Wire::default()),
+        Arc::new(RemotingAdmin::default()),
         metrics.clone(),
         Some(args.pod_name.clone()),
         args.namespaces(),
@@ -105,25 +105,25 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         tag = args.image_tag,
         "serving RocketClusters"
     );
-    let topics = Arc::new(topics::Shared {
+    let topics = Arc::new(topics::MetadataContext {
         context: context.clone(),
-        brokers: Arc::new(topics::Wire::default()),
+        brokers: Arc::new(topics::RemotingMetadataAdmin::default()),
     });
-    let backups = Arc::new(backups::Shared {
+    let backups = Arc::new(backups::BackupContext {
         context: context.clone(),
-        agents: Arc::new(agents::Wire),
+        agents: Arc::new(backup_agent::HttpBackupAgentClient),
     });
     let work = async |term: CancellationToken| {
-        metrics.leads(true);
+        metrics.set_leader(true);
         let clusters = controller::run(context.clone(), &namespaces, term.clone());
         let count = args.concurrency;
         let declared = topics::run(topics.clone(), &namespaces, count, term.clone());
         let backups = backups::run(backups.clone(), &namespaces, count, term);
         futures::future::join3(clusters, declared, backups).await;
-        metrics.leads(false);
+        metrics.set_leader(false);
     };
     let (namespace, lease) = (&args.pod_namespace, &args.lease_name);
-    let candidate = || Elector::new(client.clone(), namespace, lease, &args.pod_name);
+    let candidate = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
     // After a lost Lease this replica is a candidate again. Perhaps only the API server was slow.
     while candidate().lead(shutdown.clone(), &work).await {}
     shutdown.cancel();
@@ -131,8 +131,8 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
 }
 
 /// After hundreds of clusters were changed at once, most of the process's memory is free, but glibc keeps it.
-async fn give_memory_back() {
-    let mut tick = tokio::time::interval(MEMORY_EVERY);
+async fn trim_memory() {
+    let mut tick = tokio::time::interval(MEMORY_TRIM_INTERVAL);
     loop {
         tick.tick().await;
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -159,14 +159,14 @@ pub fn check_installation(args: RunArgs) -> anyhow::Result<()> {
 
 /// Detects two mistakes of an installation at the start; otherwise only watches would fail again and again.
 async fn check(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
-    served::<RocketCluster>(client, args).await?;
-    served::<RocketTopic>(client, args).await?;
-    served::<RocketConsumerGroup>(client, args).await?;
-    served::<RocketBackup>(client, args).await?;
-    served::<RocketUser>(client, args).await
+    check_crd_served::<RocketCluster>(client, args).await?;
+    check_crd_served::<RocketTopic>(client, args).await?;
+    check_crd_served::<RocketConsumerGroup>(client, args).await?;
+    check_crd_served::<RocketBackup>(client, args).await?;
+    check_crd_served::<RocketUser>(client, args).await
 }
 
-async fn served<K>(client: &Client, args: &RunArgs) -> anyhow::Result<()>
+async fn check_crd_served<K>(client: &Client, args: &RunArgs) -> anyhow::Result<()>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + std::fmt::Debug,
 {
@@ -180,12 +180,12 @@ where
     })
 }
 
-struct Health {
-    metrics: Arc<Metrics>,
+struct OperatorHealth {
+    metrics: Arc<OperatorMetrics>,
     started: AtomicBool,
 }
 
-impl remoting::http::Health for Health {
+impl remoting::http::HealthCheck for OperatorHealth {
     fn live(&self) -> Result<(), String> {
         Ok(())
     }

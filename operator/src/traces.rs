@@ -18,11 +18,11 @@ const ENDPOINTS: [&str; 2] = [
 ];
 
 /// Sends what is left when it is dropped.
-pub(crate) struct Traces(SdkTracerProvider);
+pub(crate) struct TracerGuard(SdkTracerProvider);
 
-impl Traces {
+impl TracerGuard {
     /// Returns `None` if nobody wants traces. Needs the runtime of tokio.
-    pub(crate) fn begin() -> anyhow::Result<Option<Self>> {
+    pub(crate) fn init() -> anyhow::Result<Option<Self>> {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         if !ENDPOINTS.iter().any(is_set) {
             return Ok(None);
@@ -54,7 +54,7 @@ impl Traces {
     }
 }
 
-impl Drop for Traces {
+impl Drop for TracerGuard {
     fn drop(&mut self) {
         if let Err(error) = self.0.shutdown() {
             tracing::warn!(%error, "the last traces were not sent");

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bench::load::{self, Kind, Load, Report};
+use bench::load::{self, LoadReport, Workload, WorkloadKind};
 use bench::process;
 use clap::{Args, Subcommand};
 
@@ -13,7 +13,7 @@ pub(crate) enum BenchCommand {
     /// Send messages and measure.
     Send {
         #[command(flatten)]
-        common: Common,
+        common: CommonBenchArgs,
         /// Size of each body in bytes.
         #[arg(long, default_value_t = 1024)]
         body: usize,
@@ -21,7 +21,7 @@ pub(crate) enum BenchCommand {
     /// Pull existing messages (send some first) and measure.
     Pull {
         #[command(flatten)]
-        common: Common,
+        common: CommonBenchArgs,
         /// Most messages in one answer.
         #[arg(long, default_value_t = 32)]
         count: u32,
@@ -29,7 +29,7 @@ pub(crate) enum BenchCommand {
 }
 
 #[derive(Args, Debug, Clone)]
-pub(crate) struct Common {
+pub(crate) struct CommonBenchArgs {
     /// Address of the broker, host:port. No name server is asked. Default: the first broker of the running local
     /// cluster, else 127.0.0.1:10911.
     #[arg(long)]
@@ -69,8 +69,8 @@ const MAX_IN_FLIGHT: usize = 200_000;
 const MAX_SECONDS: f64 = 3_600.0;
 const MAX_QUEUES: u32 = 65_535;
 
-impl Common {
-    fn load(&self, kind: Kind, local_broker: Option<String>) -> Result<Load> {
+impl CommonBenchArgs {
+    fn load(&self, kind: WorkloadKind, local_broker: Option<String>) -> Result<Workload> {
         ensure!(
             (1..=MAX_CONNECTIONS).contains(&self.connections),
             "--connections: 1 to {MAX_CONNECTIONS}"
@@ -94,7 +94,7 @@ impl Common {
         );
         let address = self.broker.clone().or(local_broker);
         let broker = resolve(address.as_deref().unwrap_or("127.0.0.1:10911"))?;
-        Ok(Load {
+        Ok(Workload {
             kind,
             topic: self.topic.clone(),
             queues: self.queues,
@@ -113,7 +113,7 @@ impl Common {
                 })
                 .into_iter()
                 .collect(),
-            ..Load::sends(broker, self.connections, self.window)
+            ..Workload::sends(broker, self.connections, self.window)
         })
     }
 }
@@ -129,8 +129,8 @@ fn resolve(address: &str) -> Result<SocketAddr> {
 /// `local_broker` is a broker of the running local cluster, if there is one.
 pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Result<()> {
     let (common, kind) = match command {
-        BenchCommand::Send { common, body } => (common, Kind::Send { body_size: *body }),
-        BenchCommand::Pull { common, count } => (common, Kind::Pull { count: *count }),
+        BenchCommand::Send { common, body } => (common, WorkloadKind::Send { body_size: *body }),
+        BenchCommand::Pull { common, count } => (common, WorkloadKind::Pull { count: *count }),
     };
     let report = load::run(&common.load(kind, local_broker)?)?;
     if common.output == "json" {
@@ -146,7 +146,7 @@ pub(crate) fn run(command: &BenchCommand, local_broker: Option<String>) -> Resul
     Ok(())
 }
 
-fn print_report(r: &Report) {
+fn print_report(r: &LoadReport) {
     println!(
         "{:>6} connections × {} in flight, {:.1} s: {} messages, {} failures",
         r.connections, r.window, r.seconds, r.messages, r.failures

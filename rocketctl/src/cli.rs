@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use config::system_properties::SystemProperties;
-use remoting::{ClientConfig, Tls, tls};
+use remoting::{ClientConfig, TlsContext, tls};
 
 use crate::admin;
 use crate::backup::BackupCommand;
@@ -20,20 +20,20 @@ use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
 use crate::local::state::DataRoot;
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::mqadmin;
-use crate::servers::Role;
+use crate::servers::MulticallProgram;
 
 /// Runs RocketMQ clusters on this computer, and manages any RocketMQ cluster.
 #[derive(Parser, Debug)]
 #[command(name = "rocketctl", version, max_term_width = 120)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Args, Debug, Clone)]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// Name servers, host:port separated by ';' (default: those of the running local cluster)
     #[arg(
         short = 'n',
@@ -90,15 +90,15 @@ pub(crate) struct Global {
     credentials: Option<PathBuf>,
 }
 
-impl Global {
+impl GlobalArgs {
     /// The cluster that a command for local clusters gets: its own argument, or else --local.
     fn local_cluster(&self, own: Option<String>) -> Option<String> {
         own.or_else(|| self.local.clone())
     }
 
     /// As whom this call connects to servers. Those of local clusters need no options.
-    pub(crate) fn identity(&self) -> anyhow::Result<admin::Identity> {
-        Ok(admin::Identity {
+    pub(crate) fn identity(&self) -> anyhow::Result<admin::ClientIdentity> {
+        Ok(admin::ClientIdentity {
             given: self.client()?,
             // Without a home folder there are no local clusters.
             local: self.data_root().ok(),
@@ -132,10 +132,10 @@ impl Global {
         if let Some(file) = &self.tls_extra_ca {
             set("tls.extraTrustCertPath", &file.display().to_string());
         }
-        let (settings, warnings) = tls::Settings::read(self.tls_config.as_deref(), &options)?;
+        let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
         // A file of a server may enforce TLS there. This says nothing about this call.
         let tls = match settings.connect {
-            true => Some(Tls::of_client(settings)?),
+            true => Some(TlsContext::for_client(settings)?),
             false => None,
         };
         if tls.is_some() {
@@ -208,25 +208,25 @@ enum Command {
     Bench(crate::bench::BenchCommand),
     /// Run a name server: `rocketctl mqnamesrv -h`
     #[command(name = "mqnamesrv", disable_help_flag = true)]
-    NameServer(#[command(flatten)] Rest),
+    NameServer(#[command(flatten)] PassthroughArgs),
     /// Run a broker: `rocketctl mqbroker -h`
     #[command(name = "mqbroker", disable_help_flag = true)]
-    Mqbroker(#[command(flatten)] Rest),
+    Mqbroker(#[command(flatten)] PassthroughArgs),
     /// Run mqadmin's commands, with the same options and output: `rocketctl mqadmin -h`
     #[command(name = "mqadmin", visible_alias = "admin", disable_help_flag = true)]
-    Mqadmin(#[command(flatten)] Rest),
+    Mqadmin(#[command(flatten)] PassthroughArgs),
     /// Manage clusters in Kubernetes, also as `kubectl rocket`: `rocketctl kubectl-rocket -h`
     #[command(name = "kubectl-rocket", disable_help_flag = true)]
-    Plugin(#[command(flatten)] Rest),
+    Plugin(#[command(flatten)] PassthroughArgs),
     /// Stop all name servers or brokers on this machine: `rocketctl mqshutdown namesrv|broker`
     #[command(name = "mqshutdown", disable_help_flag = true)]
-    Shutdown(#[command(flatten)] Rest),
+    Shutdown(#[command(flatten)] PassthroughArgs),
 }
 
 impl Command {
     /// Why a global option has no effect on this command, if so. Such a call is refused, because its answer would be about
     /// another cluster than the user thinks.
-    fn without(&self, option: &str) -> Option<&'static str> {
+    fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {
             (Self::Up(_), "local") => Some("the file names the cluster"),
             (Self::Up(_) | Self::Down(_) | Self::Logs(_), "namesrv") => {
@@ -240,22 +240,22 @@ impl Command {
     }
 }
 
-/// Only needed for the list of commands: [`Role::pick`] handles these commands before the command line is parsed.
+/// Only needed for the list of commands: [`MulticallProgram::pick`] handles these commands before the command line is parsed.
 #[derive(Args, Debug)]
-struct Rest {
+struct PassthroughArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     _args: Vec<String>,
 }
 
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    let args = match Role::pick(&args) {
-        Some((Role::Admin, args)) => {
+    let args = match MulticallProgram::pick(&args) {
+        Some((MulticallProgram::Admin, args)) => {
             return match mqadmin::parse(args) {
                 Ok(call) => finish("mqadmin", mqadmin::run(call)),
                 Err(e) => explain(&e),
             };
         }
-        Some((Role::Plugin, args)) => {
+        Some((MulticallProgram::Plugin, args)) => {
             return match kubernetes::parse(args) {
                 Ok(cli) => finish("kubectl rocket", kubernetes::run(cli)),
                 Err(e) => explain(&e),
@@ -277,7 +277,7 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     cli.global.is_remote = is_given(&matches, "namesrv");
     for (option, shown) in [("namesrv", "-n"), ("local", "--local")] {
         if is_given(&matches, option)
-            && let Some(why) = cli.command.without(option)
+            && let Some(why) = cli.command.unsupported_option_reason(option)
         {
             let name = matches.subcommand_name().unwrap_or_default();
             let message = format!("`rocketctl {name}` does not use {shown}: {why}");
@@ -321,7 +321,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_)) {
-        admin::connect_as(admin::Identity {
+        admin::connect_as(admin::ClientIdentity {
             local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });
@@ -337,7 +337,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
                 args.cluster.is_none() && global.local.is_none(),
                 "with -n there is no local cluster to select"
             );
-            let list = admin::cluster::ListArgs::new(args.output);
+            let list = admin::cluster::ClusterListArgs::new(args.output);
             let list = admin::cluster::ClusterCommand::List(list);
             admin::block_on(admin::cluster::run(&global.name_servers()?, list))
         }
@@ -379,7 +379,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
                 .and_then(|root| commands::local_broker(&root, global.local.as_deref()));
             crate::bench::run(&command, local.ok())
         }
-        // `Role::pick` handles these commands. They only get here if options come before the command's name.
+        // `MulticallProgram::pick` handles these commands. They only get here if options come before the command's name.
         Command::NameServer(_)
         | Command::Mqbroker(_)
         | Command::Mqadmin(_)
@@ -426,9 +426,9 @@ mod tests {
     /// Whether these words are a command that this version has.
     fn is_command(words: &[&str]) -> Result<(), clap::Error> {
         let args: Vec<OsString> = words.iter().map(OsString::from).collect();
-        match Role::pick(&args) {
-            Some((Role::Admin, args)) => mqadmin::parse(args).map(drop),
-            Some((Role::Plugin, args)) => kubernetes::parse(args).map(drop),
+        match MulticallProgram::pick(&args) {
+            Some((MulticallProgram::Admin, args)) => mqadmin::parse(args).map(drop),
+            Some((MulticallProgram::Plugin, args)) => kubernetes::parse(args).map(drop),
             Some(_) => Ok(()),
             None => parse(&args).map(drop),
         }
@@ -438,14 +438,14 @@ mod tests {
     #[test]
     fn the_console_of_a_pod_starts() {
         use operator_core::build::{CONSOLE_PORT, build};
-        use operator_core::validate::{Defaults, validate};
+        use operator_core::validate::{OperatorDefaults, validate};
 
         let cluster = serde_json::json!({
             "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "metadata": {"name": "demo"},
             "spec": {"mode": "single-master", "console": {"allowChanges": true, "ingress": {"path": "/mq/"}}},
         });
         let cluster = serde_json::from_value(cluster).unwrap();
-        let objects = build(&validate(&cluster, &Defaults::default()).unwrap());
+        let objects = build(&validate(&cluster, &OperatorDefaults::default()).unwrap());
         let pod = objects.deployments[0].spec.clone().unwrap().template.spec;
         let args = pod.unwrap().containers[0].args.clone().unwrap();
         let words: Vec<&str> = args.iter().map(String::as_str).collect();

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context, Result};
 use clap::Args;
 use remoting::{ClientConfig, RemotingClient, listen};
@@ -44,7 +44,7 @@ pub(crate) struct ConsoleArgs {
 
 fn path(text: &str) -> Result<String, &'static str> {
     let path = text.trim_end_matches('/');
-    if path.is_empty() || console::is_path(path) {
+    if path.is_empty() || console::is_valid_base_path(path) {
         Ok(path.to_owned())
     } else {
         Err("a plain path such as /console is expected")
@@ -56,14 +56,14 @@ pub(crate) fn default_address() -> SocketAddr {
 }
 
 /// A port that is open already, so that nobody learns too late that it is in use.
-pub(crate) struct Console {
+pub(crate) struct ConsoleServer {
     listener: TcpListener,
     address: SocketAddr,
-    settings: console::Settings,
+    settings: console::ConsoleSettings,
 }
 
-impl Console {
-    pub(crate) fn open(address: SocketAddr, settings: console::Settings) -> Result<Self> {
+impl ConsoleServer {
+    pub(crate) fn open(address: SocketAddr, settings: console::ConsoleSettings) -> Result<Self> {
         let (listener, address) = listen::bind(address).with_context(|| {
             format!("the console cannot listen on {address}; choose another port")
         })?;
@@ -75,7 +75,7 @@ impl Console {
     }
 
     /// Opens the default port, or any other one if it is in use.
-    pub(crate) fn open_any(settings: console::Settings) -> Result<Self> {
+    pub(crate) fn open_any(settings: console::ConsoleSettings) -> Result<Self> {
         let address = default_address();
         Self::open(address, settings.clone()).or_else(|error| {
             let cause = error
@@ -111,7 +111,8 @@ impl Console {
         if let Some(tls) = &config.tls {
             tokio::spawn(Arc::clone(tls).watch(stop));
         }
-        let admin = Admin::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT);
+        let admin =
+            AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT);
         let listener = tokio::net::TcpListener::from_std(self.listener)?;
         console::serve(listener, admin, self.settings, std::future::pending()).await?;
         Ok(())
@@ -132,17 +133,17 @@ impl Console {
 }
 
 pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
-    let settings = console::Settings {
+    let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes,
         sign_in: args.sign_in || args.user_header.is_some(),
         proxy: args
             .user_header
             .clone()
-            .map(|header| console::Proxy::new(header, args.proxy.clone())),
+            .map(|header| console::AuthProxy::new(header, args.proxy.clone())),
         hosts: args.hosts.iter().cloned().collect(),
         path: args.path.clone().unwrap_or_default(),
     };
-    let console = Console::open(args.listen, settings.clone())?;
+    let console = ConsoleServer::open(args.listen, settings.clone())?;
     say!("{} shows {name_servers}", console.url());
     if !args.listen.ip().is_loopback() && !settings.sign_in {
         eprintln!(
@@ -170,10 +171,10 @@ mod tests {
 
     #[test]
     fn a_second_console_takes_another_port() {
-        let open = || Console::open_any(console::Settings::default()).unwrap();
+        let open = || ConsoleServer::open_any(console::ConsoleSettings::default()).unwrap();
         let (first, second) = (open(), open());
         assert_ne!(first.address(), second.address());
-        let taken = Console::open(second.address(), console::Settings::default());
+        let taken = ConsoleServer::open(second.address(), console::ConsoleSettings::default());
         assert!(taken.is_err());
     }
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use config::properties::Properties;
 use operator_core::api::{GROUP, MAX_NAME_LENGTH, VERSION};
-use operator_core::validate::{Defaults, validate};
+use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::{Map, Value, json};
 
 use crate::local::manifest;
@@ -35,13 +35,13 @@ pub(crate) fn run(args: &ConvertArgs) -> Result<()> {
 
 /// A RocketCluster, and what it cannot take over.
 #[derive(Debug)]
-struct Converted {
+struct ConvertedCluster {
     cluster: Value,
     /// Sentences.
     lost: Vec<String>,
 }
 
-impl Converted {
+impl ConvertedCluster {
     fn text(&self) -> Result<String> {
         let mut text = String::from(
             "---\n# Made by `rocketctl convert`. The messages are still in the old volumes; docs/migration.md says how to move them.\n",
@@ -59,7 +59,7 @@ impl Converted {
 
 const OLD_GROUP: &str = "rocketmq.apache.org/";
 
-fn convert(objects: &[Value]) -> Result<Vec<Converted>> {
+fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
     let of_old_operator = |kind: &str| -> Vec<&Value> {
         let is_it = |o: &&Value| {
             let group = o["apiVersion"].as_str().unwrap_or_default();
@@ -68,12 +68,12 @@ fn convert(objects: &[Value]) -> Result<Vec<Converted>> {
         objects.iter().filter(is_it).collect()
     };
     let name_service = of_old_operator("NameService").first().copied();
-    let mut converted: Vec<Converted> = of_old_operator("Broker")
+    let mut converted: Vec<ConvertedCluster> = of_old_operator("Broker")
         .into_iter()
-        .map(|broker| of_broker(broker, name_service, objects))
+        .map(|broker| convert_broker(broker, name_service, objects))
         .collect();
     if converted.is_empty() {
-        converted.extend(of_stateful_sets(objects));
+        converted.extend(convert_stateful_sets(objects));
     }
     let Some(first) = converted.first_mut() else {
         bail!(
@@ -102,7 +102,7 @@ fn convert(objects: &[Value]) -> Result<Vec<Converted>> {
             first.lost.push(format!("{kind} {name}: {sentence}"));
         }
     }
-    converted.iter_mut().for_each(take_out_refused_keys);
+    converted.iter_mut().for_each(remove_rejected_keys);
     Ok(converted)
 }
 
@@ -116,7 +116,7 @@ fn number(value: &Value) -> i64 {
 
 /// What is known of the old brokers, whoever ran them.
 #[derive(Default)]
-struct Old<'a> {
+struct SourceCluster<'a> {
     name: String,
     groups: i64,
     slaves: i64,
@@ -128,7 +128,7 @@ struct Old<'a> {
     lost: Vec<String>,
 }
 
-impl Old<'_> {
+impl SourceCluster<'_> {
     /// The spec without what only one source has.
     fn spec(&mut self) -> Map<String, Value> {
         let mut config = Map::new();
@@ -171,7 +171,7 @@ impl Old<'_> {
         spec
     }
 
-    fn converted(self, spec: Map<String, Value>) -> Converted {
+    fn converted(self, spec: Map<String, Value>) -> ConvertedCluster {
         let mut lost = self.lost;
         let mut name = self.name.to_ascii_lowercase().replace(['.', '_'], "-");
         name.truncate(MAX_NAME_LENGTH);
@@ -187,7 +187,7 @@ impl Old<'_> {
             "metadata": {"name": name},
             "spec": spec,
         });
-        Converted { cluster, lost }
+        ConvertedCluster { cluster, lost }
     }
 }
 
@@ -269,15 +269,19 @@ fn add_common(spec: &mut Map<String, Value>, part: &str, object: &Value, lost: &
     }
 }
 
-fn of_broker(broker: &Value, name_service: Option<&Value>, objects: &[Value]) -> Converted {
+fn convert_broker(
+    broker: &Value,
+    name_service: Option<&Value>,
+    objects: &[Value],
+) -> ConvertedCluster {
     let (name, spec) = (name_of(broker), &broker["spec"]);
-    let mut old = Old {
+    let mut old = SourceCluster {
         name: name.to_owned(),
         groups: number(&spec["size"]).max(1),
         slaves: number(&spec["replicaPerGroup"]),
         elects: spec["clusterMode"] == "CONTROLLER",
         waits_for_slaves: spec["replicationMode"].as_str().map(|mode| mode == "SYNC"),
-        ..Old::default()
+        ..SourceCluster::default()
     };
     old.files = files_of(&spec["volumes"], objects, &mut old.lost);
     let mut new = old.spec();
@@ -325,7 +329,7 @@ fn files_of<'a>(volumes: &Value, objects: &'a [Value], lost: &mut Vec<String>) -
 }
 
 /// StatefulSets that run Apache's programs: those with masters, those with slaves, and the name servers.
-fn of_stateful_sets(objects: &[Value]) -> Option<Converted> {
+fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let runs = |program: &str| -> Vec<&Value> {
         let is_it = |o: &&Value| {
             let containers = o["spec"]["template"]["spec"]["containers"].to_string();
@@ -335,9 +339,9 @@ fn of_stateful_sets(objects: &[Value]) -> Option<Converted> {
     };
     let brokers = runs("mqbroker");
     let first = *brokers.first()?;
-    let mut old = Old {
+    let mut old = SourceCluster {
         name: name_of(first).to_owned(),
-        ..Old::default()
+        ..SourceCluster::default()
     };
     for set in brokers {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
@@ -380,11 +384,11 @@ fn of_stateful_sets(objects: &[Value]) -> Option<Converted> {
         "namePrefix",
         Some(name_of(first).into()),
     );
-    add_of_set(&mut new, "broker", first);
+    add_from_stateful_set(&mut new, "broker", first);
     if let Some(servers) = runs("mqnamesrv").first() {
         let replicas = servers["spec"]["replicas"].clone();
         add(&mut new, "nameServer", "replicas", Some(replicas));
-        add_of_set(&mut new, "nameServer", servers);
+        add_from_stateful_set(&mut new, "nameServer", servers);
     }
     old.lost.push(
         "the memory of the JVM: resources that were made for it can be smaller now".to_owned(),
@@ -392,7 +396,7 @@ fn of_stateful_sets(objects: &[Value]) -> Option<Converted> {
     Some(old.converted(new))
 }
 
-fn add_of_set(spec: &mut Map<String, Value>, part: &str, set: &Value) {
+fn add_from_stateful_set(spec: &mut Map<String, Value>, part: &str, set: &Value) {
     let pod = &set["spec"]["template"]["spec"];
     let resources = pod["containers"][0]["resources"].clone();
     add(spec, part, "resources", Some(resources));
@@ -406,13 +410,13 @@ fn add_of_set(spec: &mut Map<String, Value>, part: &str, set: &Value) {
 }
 
 /// Takes out of `config` what the operator refuses, with its reason.
-fn take_out_refused_keys(converted: &mut Converted) {
+fn remove_rejected_keys(converted: &mut ConvertedCluster) {
     const CONFIG: &str = "spec.broker.config.";
     let Ok(cluster) = serde_json::from_value(converted.cluster.clone()) else {
         let sentence = "a field has an unexpected type: `rocketctl up` names it";
         return converted.lost.push(sentence.to_owned());
     };
-    let Err(invalid) = validate(&cluster, &Defaults::default()) else {
+    let Err(invalid) = validate(&cluster, &OperatorDefaults::default()) else {
         return;
     };
     for problem in invalid.0 {
@@ -429,7 +433,7 @@ fn take_out_refused_keys(converted: &mut Converted) {
 mod tests {
     use super::*;
 
-    fn converted(text: &str) -> Converted {
+    fn converted(text: &str) -> ConvertedCluster {
         let objects = manifest::objects(text).unwrap();
         let mut all = convert(&objects).unwrap();
         assert_eq!(all.len(), 1);
@@ -441,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_cluster_of_the_old_operator() {
-        let Converted { cluster, lost } =
+        let ConvertedCluster { cluster, lost } =
             converted(include_str!("../tests/convert/rocketmq-operator.yaml"));
         assert_eq!(
             cluster["spec"],
@@ -471,7 +475,7 @@ mod tests {
 
     #[test]
     fn stateful_sets_with_masters_and_slaves() {
-        let Converted { cluster, lost } =
+        let ConvertedCluster { cluster, lost } =
             converted(include_str!("../tests/convert/stateful-sets.yaml"));
         assert_eq!(
             cluster["spec"],

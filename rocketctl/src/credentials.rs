@@ -11,16 +11,16 @@ use remoting::Credentials;
 /// read it in the list of processes.
 pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
     if let Some(file) = file {
-        return Ok(Some(Arc::new(of_file(file)?)));
+        return Ok(Some(Arc::new(from_file(file)?)));
     }
     let variable = |name: &str| std::env::var(name).ok();
-    if let Some(found) = of_variables(variable(ACCESS_KEY), variable(SECRET_KEY))? {
+    if let Some(found) = from_env(variable(ACCESS_KEY), variable(SECRET_KEY))? {
         return Ok(Some(Arc::new(found)));
     }
     let home = variable("ROCKETMQ_HOME").filter(|home| !home.is_empty());
     let of_the_original = home.map(|home| PathBuf::from(home).join("conf/tools.yml"));
     match of_the_original.filter(|file| file.exists()) {
-        Some(file) => Ok(Some(Arc::new(of_file(&file)?))),
+        Some(file) => Ok(Some(Arc::new(from_file(&file)?))),
         None => Ok(None),
     }
 }
@@ -29,10 +29,7 @@ const ACCESS_KEY: &str = "ROCKETMQ_ACCESS_KEY";
 const SECRET_KEY: &str = "ROCKETMQ_SECRET_KEY";
 
 /// Half of a user is an error: without one, this program may sign as the super user of a local cluster.
-fn of_variables(
-    access_key: Option<String>,
-    secret_key: Option<String>,
-) -> Result<Option<Credentials>> {
+fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Option<Credentials>> {
     for (name, value) in [(ACCESS_KEY, &access_key), (SECRET_KEY, &secret_key)] {
         if value.as_ref().is_some_and(String::is_empty) {
             bail!("the variable {name} is empty: give it a value or unset it");
@@ -50,7 +47,7 @@ fn of_variables(
     }
 }
 
-fn of_file(path: &Path) -> Result<Credentials> {
+fn from_file(path: &Path) -> Result<Credentials> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     // An error must not show the line, which may have the secret.
@@ -72,7 +69,7 @@ mod tests {
     #[test]
     fn half_a_user_in_the_variables_is_an_error_with_the_name_of_the_variable() {
         let read = |name: Option<&str>, secret: Option<&str>| {
-            let found = of_variables(name.map(str::to_owned), secret.map(str::to_owned));
+            let found = from_env(name.map(str::to_owned), secret.map(str::to_owned));
             found.map(|found| found.map(|user| user.access_key))
         };
         assert_eq!(read(None, None).unwrap(), None);
@@ -93,13 +90,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("tools.yml");
         std::fs::write(&path, "accessKey: rocketmq2\nsecretKey: 12345678\n").unwrap();
-        let found = of_file(&path).unwrap();
+        let found = from_file(&path).unwrap();
         assert_eq!(
             (&*found.access_key, &*found.secret_key),
             ("rocketmq2", "12345678")
         );
         std::fs::write(&path, "secretKey: 12345678\naccesKey: x\n").unwrap();
-        let error = format!("{:#}", of_file(&path).unwrap_err());
+        let error = format!("{:#}", from_file(&path).unwrap_err());
         assert!(
             error.contains("accessKey") && !error.contains("12345678"),
             "{error}"

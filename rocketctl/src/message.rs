@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use admin::{
-    Admin, Error, Message, Sent, TEMPLATE_TOPIC, TOOLS_GROUP, publish_queues, send_to, unique_id,
+    AdminClient, AdminError, MessageExt, SendResult, TEMPLATE_TOPIC, TOOLS_GROUP, publish_queues,
+    send_to, unique_id,
 };
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -26,8 +27,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::admin::{admin, reachable, route};
-use crate::output::{Format, harmless, time};
+use crate::admin::{admin, route, select_broker_addr};
+use crate::output::{OutputFormat, sanitize, time};
 
 const SUSPEND: Duration = Duration::from_secs(15);
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,7 +71,7 @@ pub(crate) struct SendArgs {
     #[arg(short = 'q', long)]
     quiet: bool,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
@@ -93,11 +94,11 @@ pub(crate) struct ConsumeArgs {
     #[arg(short = 'F', long)]
     follow: bool,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 /// The queues of a topic are asked for again after this time, as other clients do.
-const UPDATE_EVERY: Duration = Duration::from_secs(30);
+const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 fn now_ms() -> i64 {
     SystemTime::now()
@@ -108,8 +109,8 @@ fn now_ms() -> i64 {
 }
 
 /// The queues that accept messages for a topic, with the addresses of their masters.
-pub(crate) async fn queues_to_write(
-    admin: &Admin,
+pub(crate) async fn writable_queues(
+    admin: &AdminClient,
     topic: &str,
 ) -> Result<Vec<(MessageQueue, String)>> {
     let route = match admin.topic_route(topic).await? {
@@ -128,7 +129,7 @@ pub(crate) async fn queues_to_write(
 
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
-    let queues = queues_to_write(&admin, &args.topic).await?;
+    let queues = writable_queues(&admin, &args.topic).await?;
     let mut further = BTreeMap::new();
     for pair in &args.properties {
         let Some((name, value)) = pair.split_once('=').filter(|(n, _)| !n.is_empty()) else {
@@ -137,7 +138,7 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         further.insert(name.to_owned(), value.to_owned());
     }
 
-    let mut sender = Sender {
+    let mut sender = CliProducer {
         admin,
         args,
         queues,
@@ -145,15 +146,15 @@ pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
         sent: 0,
         updated: Instant::now(),
     };
-    let done = sender.all().await;
+    let done = sender.send_all().await;
     if args.quiet {
         say!("{}", sender.sent);
     }
     done
 }
 
-struct Sender<'a> {
-    admin: Admin,
+struct CliProducer<'a> {
+    admin: AdminClient,
     args: &'a SendArgs,
     queues: Vec<(MessageQueue, String)>,
     further: BTreeMap<String, String>,
@@ -162,8 +163,8 @@ struct Sender<'a> {
     updated: Instant,
 }
 
-impl Sender<'_> {
-    async fn all(&mut self) -> Result<()> {
+impl CliProducer<'_> {
+    async fn send_all(&mut self) -> Result<()> {
         match (&self.args.body, &self.args.file) {
             (Some(body), _) => self.repeat(body.as_bytes()).await?,
             (None, Some(file)) => {
@@ -189,12 +190,12 @@ impl Sender<'_> {
 
     async fn repeat(&mut self, body: &[u8]) -> Result<()> {
         for _ in 0..self.args.count {
-            self.one(body).await?;
+            self.send_one(body).await?;
         }
         Ok(())
     }
 
-    async fn one(&mut self, body: &[u8]) -> Result<()> {
+    async fn send_one(&mut self, body: &[u8]) -> Result<()> {
         let args = self.args;
         let unique = unique_id(self.sent);
         let mut properties = Vec::new();
@@ -218,10 +219,11 @@ impl Sender<'_> {
             .unwrap_or(0)
             .wrapping_add(usize::try_from(self.sent).unwrap_or(0));
         // Brokers come and go, and masters change.
-        let is_new = self.updated.elapsed() >= UPDATE_EVERY && self.update().await.is_ok();
-        let (queue, sent) = match self.offer(start, &properties, body).await {
-            Err(_) if !is_new && self.update().await.is_ok() => {
-                self.offer(start, &properties, body).await?
+        let is_new =
+            self.updated.elapsed() >= ROUTE_REFRESH_INTERVAL && self.refresh_route().await.is_ok();
+        let (queue, sent) = match self.send_with_failover(start, &properties, body).await {
+            Err(_) if !is_new && self.refresh_route().await.is_ok() => {
+                self.send_with_failover(start, &properties, body).await?
             }
             offered => offered?,
         };
@@ -229,7 +231,7 @@ impl Sender<'_> {
         if args.quiet {
             return Ok(());
         }
-        let Sent { status, stored } = sent;
+        let SendResult { status, stored } = sent;
         let value = json!({
             "status": status, "msgId": unique, "offsetMsgId": stored.msg_id,
             "brokerName": queue.broker_name, "queueId": stored.queue_id, "queueOffset": stored.queue_offset,
@@ -246,12 +248,12 @@ impl Sender<'_> {
     }
 
     /// Sends a message to the first master that takes it.
-    async fn offer(
+    async fn send_with_failover(
         &self,
         start: usize,
         properties: &[u8],
         body: &[u8],
-    ) -> Result<(MessageQueue, Sent)> {
+    ) -> Result<(MessageQueue, SendResult)> {
         let (admin, group) = (&self.admin, &self.args.group);
         let mut failure = anyhow::anyhow!("nothing was sent");
         for (queue, address) in attempts(&self.queues, start) {
@@ -263,8 +265,8 @@ impl Sender<'_> {
         Err(failure)
     }
 
-    async fn update(&mut self) -> Result<()> {
-        self.queues = queues_to_write(&self.admin, &self.args.topic).await?;
+    async fn refresh_route(&mut self) -> Result<()> {
+        self.queues = writable_queues(&self.admin, &self.args.topic).await?;
         self.updated = Instant::now();
         Ok(())
     }
@@ -275,17 +277,17 @@ fn attempts(
     queues: &[(MessageQueue, String)],
     start: usize,
 ) -> impl Iterator<Item = &(MessageQueue, String)> {
-    const MOST: usize = 3;
+    const MAX_ATTEMPTS: usize = 3;
     let in_turn = (0..queues.len()).map(|n| &queues[(start + n) % queues.len()]);
     let mut tried = BTreeSet::new();
     let (first, others): (Vec<_>, Vec<_>) = in_turn.partition(|(_, address)| tried.insert(address));
-    first.into_iter().chain(others).take(MOST)
+    first.into_iter().chain(others).take(MAX_ATTEMPTS)
 }
 
 fn read_queues(route: &TopicRouteData, topic: &str) -> BTreeMap<MessageQueue, String> {
     let mut queues = BTreeMap::new();
     for data in route.queue_datas.iter().filter(|q| q.perm & PERM_READ != 0) {
-        let Some(address) = reachable(route, &data.broker_name) else {
+        let Some(address) = select_broker_addr(route, &data.broker_name) else {
             continue;
         };
         for id in 0..data.read_queue_nums.max(0) {
@@ -313,7 +315,7 @@ pub(crate) fn allocate<'a>(
 }
 
 /// The body as text, decompressed if necessary, and cut after some characters.
-pub(crate) fn shown_body(message: &Message, letters: usize) -> String {
+pub(crate) fn shown_body(message: &MessageExt, letters: usize) -> String {
     let bytes = match message.content(MAX_INFLATED) {
         Ok(bytes) => bytes,
         Err(DecompressError::Damaged) => {
@@ -332,8 +334,8 @@ pub(crate) fn shown_body(message: &Message, letters: usize) -> String {
     }
 }
 
-struct Consumer {
-    admin: Admin,
+struct CliConsumer {
+    admin: AdminClient,
     topic: String,
     group: String,
     /// Whether the user gave a group. Only such a group has stored offsets and other members.
@@ -345,8 +347,8 @@ struct Consumer {
 }
 
 /// A message of a queue's task.
-enum Event {
-    Message(MessageQueue, Box<Message>),
+enum PullEvent {
+    Message(MessageQueue, Box<MessageExt>),
     /// All existing messages of the queue were read.
     End(MessageQueue),
     Failed(MessageQueue, anyhow::Error),
@@ -360,7 +362,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         .map(|t| t.trim().to_owned())
         .filter(|t| !t.is_empty() && t != "*")
         .collect();
-    let consumer = Arc::new(Consumer {
+    let consumer = Arc::new(CliConsumer {
         admin,
         topic: args.topic.clone(),
         group: args.group.clone().unwrap_or_else(|| TOOLS_GROUP.to_owned()),
@@ -390,7 +392,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
     result
 }
 
-async fn print(consumer: &Arc<Consumer>, args: &ConsumeArgs, ends: bool) -> Result<()> {
+async fn print(consumer: &Arc<CliConsumer>, args: &ConsumeArgs, ends: bool) -> Result<()> {
     let (events, mut received) = mpsc::channel(BUFFER);
     let mut readers: BTreeMap<MessageQueue, (String, JoinHandle<()>)> = BTreeMap::new();
     let mut ended: BTreeSet<MessageQueue> = BTreeSet::new();
@@ -423,7 +425,7 @@ async fn print(consumer: &Arc<Consumer>, args: &ConsumeArgs, ends: bool) -> Resu
                 }
             }
             event = received.recv() => match event {
-                Some(Event::Message(queue, message)) => {
+                Some(PullEvent::Message(queue, message)) => {
                     show(&message, args.output)?;
                     seen += 1;
                     if consumer.named
@@ -434,14 +436,14 @@ async fn print(consumer: &Arc<Consumer>, args: &ConsumeArgs, ends: bool) -> Resu
                         return Ok(());
                     }
                 }
-                Some(Event::End(queue)) => {
+                Some(PullEvent::End(queue)) => {
                     ended.insert(queue);
                     if ends && readers.keys().all(|q| ended.contains(q)) {
                         return Ok(());
                     }
                 }
-                Some(Event::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
-                Some(Event::Failed(queue, reason)) => eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id),
+                Some(PullEvent::Failed(_, reason)) if is_forbidden(&reason) => return Err(forbidden(&args.topic, reason)),
+                Some(PullEvent::Failed(queue, reason)) => eprintln!("{} queue {}: {reason:#}", queue.broker_name, queue.queue_id),
                 None => return Ok(()),
             },
         }
@@ -450,15 +452,15 @@ async fn print(consumer: &Arc<Consumer>, args: &ConsumeArgs, ends: bool) -> Resu
 
 /// Whether a broker refuses the user. To ask again would not help.
 fn is_forbidden(error: &anyhow::Error) -> bool {
-    let refusal = error.downcast_ref::<Error>();
-    refusal.and_then(Error::code) == Some(response_code::NO_PERMISSION)
+    let refusal = error.downcast_ref::<AdminError>();
+    refusal.and_then(AdminError::code) == Some(response_code::NO_PERMISSION)
 }
 
 fn forbidden(topic: &str, refusal: anyhow::Error) -> anyhow::Error {
     refusal.context(format!("you may not consume {topic}"))
 }
 
-fn show(message: &Message, format: Format) -> Result<()> {
+fn show(message: &MessageExt, format: OutputFormat) -> Result<()> {
     let value = json!({
         "topic": message.topic, "queueId": message.queue_id, "queueOffset": message.queue_offset,
         "msgId": message.properties.get("UNIQ_KEY").unwrap_or(&message.msg_id), "offsetMsgId": message.msg_id,
@@ -467,12 +469,12 @@ fn show(message: &Message, format: Format) -> Result<()> {
     });
     match format {
         // One line for each message, so that programs can read the output.
-        Format::Json => say!("{}", harmless(&value.to_string())),
-        Format::Yaml => {
+        OutputFormat::Json => say!("{}", sanitize(&value.to_string())),
+        OutputFormat::Yaml => {
             say!("---");
             format.print(&value)?;
         }
-        Format::Table => {
+        OutputFormat::Table => {
             let tag = message
                 .properties
                 .get(property::TAGS)
@@ -483,7 +485,7 @@ fn show(message: &Message, format: Format) -> Result<()> {
                 time(message.store_timestamp),
                 message.queue_id,
                 message.queue_offset,
-                harmless(&(tag + &shown_body(message, usize::MAX)))
+                sanitize(&(tag + &shown_body(message, usize::MAX)))
             );
         }
     }
@@ -491,7 +493,7 @@ fn show(message: &Message, format: Format) -> Result<()> {
     Ok(())
 }
 
-impl Consumer {
+impl CliConsumer {
     /// The queues to read and their brokers: all queues, or those of this member.
     async fn assigned(&self) -> Result<BTreeMap<MessageQueue, String>> {
         let route = route(&self.admin, &self.topic).await?;
@@ -604,7 +606,7 @@ impl Consumer {
         address: &str,
         queue: &MessageQueue,
         offset: i64,
-    ) -> Result<(Vec<Message>, i64, bool)> {
+    ) -> Result<(Vec<MessageExt>, i64, bool)> {
         let header = PullMessageRequestHeader {
             consumer_group: self.group.clone(),
             topic: queue.topic.clone(),
@@ -627,7 +629,7 @@ impl Consumer {
             response_code::SUCCESS => {
                 let next: PullMessageResponseHeader = answer.header()?;
                 let messages = records(&answer.body)
-                    .map(|r| Ok(Message::from(&r?)))
+                    .map(|r| Ok(MessageExt::from(&r?)))
                     .collect::<Result<Vec<_>>>()?;
                 Ok((messages, next.next_begin_offset, false))
             }
@@ -641,7 +643,7 @@ impl Consumer {
                     next.next_begin_offset >= next.max_offset,
                 ))
             }
-            code => Err(Error::Refused {
+            code => Err(AdminError::Refused {
                 address: address.to_owned(),
                 code,
                 remark: answer.remark.unwrap_or_default(),
@@ -653,10 +655,10 @@ impl Consumer {
 
 /// Reads one queue until the task is cancelled.
 async fn read(
-    consumer: Arc<Consumer>,
+    consumer: Arc<CliConsumer>,
     queue: MessageQueue,
     address: String,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<PullEvent>,
 ) {
     let mut offset = None;
     loop {
@@ -670,7 +672,7 @@ async fn read(
                 .admin
                 .max_offset(&address, &queue.topic, queue.queue_id)
                 .await?;
-            if from >= max && events.send(Event::End(queue.clone())).await.is_err() {
+            if from >= max && events.send(PullEvent::End(queue.clone())).await.is_err() {
                 return Ok(None);
             }
             let (messages, next, _) = consumer.pull(&address, &queue, from).await?;
@@ -684,7 +686,7 @@ async fn read(
                 let wanted = consumer.tags.is_empty() || consumer.tags.contains(&tag);
                 if wanted
                     && events
-                        .send(Event::Message(queue.clone(), Box::new(message)))
+                        .send(PullEvent::Message(queue.clone(), Box::new(message)))
                         .await
                         .is_err()
                 {
@@ -697,7 +699,11 @@ async fn read(
             Ok(Some(next)) => offset = Some(next),
             Ok(None) => return,
             Err(e) => {
-                if events.send(Event::Failed(queue.clone(), e)).await.is_err() {
+                if events
+                    .send(PullEvent::Failed(queue.clone(), e))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 tokio::time::sleep(RETRY).await;
@@ -781,7 +787,7 @@ mod tests {
     fn only_a_refusal_by_permission_ends_a_consumer() {
         let refusal = |code| {
             let (address, remark) = ("b:1".to_owned(), "no".to_owned());
-            anyhow::Error::from(Error::Refused {
+            anyhow::Error::from(AdminError::Refused {
                 address,
                 code,
                 remark,

@@ -35,7 +35,7 @@ pub(crate) fn print(text: &str) {
 }
 
 /// A line with text of others, such as a message. On a terminal, its control characters are shown and have no effect.
-pub(crate) fn harmless(line: &str) -> Cow<'_, str> {
+pub(crate) fn sanitize(line: &str) -> Cow<'_, str> {
     match std::io::stdout().is_terminal() {
         true => escaped(line, "\t"),
         false => line.into(),
@@ -61,19 +61,19 @@ fn escaped<'a>(text: &'a str, kept: &str) -> Cow<'a, str> {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     #[default]
     Table,
     Json,
     Yaml,
 }
 
-impl Format {
+impl OutputFormat {
     /// Prints the value as JSON or YAML.
     pub(crate) fn print(self, value: &impl Serialize) -> anyhow::Result<()> {
         let text = match self {
-            Format::Yaml => serde_saphyr::to_string(value)?,
-            Format::Json | Format::Table => serde_json::to_string_pretty(value)? + "\n",
+            OutputFormat::Yaml => serde_saphyr::to_string(value)?,
+            OutputFormat::Json | OutputFormat::Table => serde_json::to_string_pretty(value)? + "\n",
         };
         match std::io::stdout().is_terminal() {
             true => print(&escaped(&text, "\t\n")),
@@ -84,7 +84,7 @@ impl Format {
 
     /// Prints the value, or calls `table`.
     pub(crate) fn show(self, value: &impl Serialize, table: impl FnOnce()) -> anyhow::Result<()> {
-        if self == Format::Table {
+        if self == OutputFormat::Table {
             table();
             return Ok(());
         }
@@ -93,11 +93,11 @@ impl Format {
 }
 
 /// Left-aligned columns with two spaces between them.
-pub(crate) struct Table {
+pub(crate) struct TextTable {
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl TextTable {
     pub(crate) fn new<const N: usize>(header: [&str; N]) -> Self {
         Self {
             rows: vec![header.iter().map(|c| (*c).to_owned()).collect()],
@@ -155,7 +155,7 @@ pub(crate) fn coloured(text: &str, colour: Colour) -> String {
 }
 
 /// A duration for people: `850 ms`, `12.3 s`, `5 min`, `3 h`, `2 d`.
-pub(crate) fn human(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     match duration.as_secs() {
         0 => format!("{} ms", duration.as_millis()),
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_needed() {
-        let mut table = Table::new(["NAME", "N"]);
+        let mut table = TextTable::new(["NAME", "N"]);
         table.row(["a long one".to_owned(), "1".to_owned()]);
         table.row(["é".to_owned(), String::new()]);
         assert_eq!(table.text(), "NAME        N\na long one  1\né\n");
@@ -198,9 +198,9 @@ mod tests {
 
     #[test]
     fn durations() {
-        assert_eq!(human(Duration::from_millis(850)), "850 ms");
-        assert_eq!(human(Duration::from_millis(12_340)), "12.3 s");
-        assert_eq!(human(Duration::from_secs(7200)), "2 h");
+        assert_eq!(format_duration(Duration::from_millis(850)), "850 ms");
+        assert_eq!(format_duration(Duration::from_millis(12_340)), "12.3 s");
+        assert_eq!(format_duration(Duration::from_secs(7200)), "2 h");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::local::state::SUPERVISED;
 
 /// A program that this one can replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum MulticallProgram {
     NameServer,
     Broker,
     Shutdown,
@@ -22,8 +22,8 @@ pub(crate) enum Role {
     Plugin,
 }
 
-impl Role {
-    fn of(name: &OsStr) -> Option<Self> {
+impl MulticallProgram {
+    fn from_name(name: &OsStr) -> Option<Self> {
         match name.to_str()? {
             "mqnamesrv" => Some(Self::NameServer),
             "mqbroker" => Some(Self::Broker),
@@ -40,15 +40,15 @@ impl Role {
         let called = args
             .first()
             .and_then(|a| Path::new(a).file_name())
-            .and_then(Self::of);
+            .and_then(Self::from_name);
         if let Some(role) = called {
             return Some((role, args));
         }
-        Self::of(args.get(1)?).map(|role| (role, &args[1..]))
+        Self::from_name(args.get(1)?).map(|role| (role, &args[1..]))
     }
 
     pub(crate) fn run(self, args: &[OsString]) -> ExitCode {
-        if let Err(e) = die_with_the_supervisor() {
+        if let Err(e) = exit_with_supervisor() {
             eprintln!("{e:#}");
             return ExitCode::FAILURE;
         }
@@ -69,7 +69,7 @@ impl Role {
 }
 
 /// Ends this process when its supervisor ends. Otherwise the next supervisor could not start the pod again.
-fn die_with_the_supervisor() -> Result<()> {
+fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
     };
@@ -159,11 +159,20 @@ mod tests {
     #[test]
     fn roles_by_name_and_by_argument() {
         let args = words("/opt/bin/mqbroker -c x");
-        assert_eq!(Role::pick(&args), Some((Role::Broker, args.as_slice())));
+        assert_eq!(
+            MulticallProgram::pick(&args),
+            Some((MulticallProgram::Broker, args.as_slice()))
+        );
         let args = words("rocketctl mqnamesrv -p");
-        assert_eq!(Role::pick(&args), Some((Role::NameServer, &args[1..])));
-        assert_eq!(Role::pick(&words("rocketctl up -f mqbroker")), None);
-        assert_eq!(Role::pick(&words("rocketctl")), None);
+        assert_eq!(
+            MulticallProgram::pick(&args),
+            Some((MulticallProgram::NameServer, &args[1..]))
+        );
+        assert_eq!(
+            MulticallProgram::pick(&words("rocketctl up -f mqbroker")),
+            None
+        );
+        assert_eq!(MulticallProgram::pick(&words("rocketctl")), None);
     }
 
     #[test]

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Fixture {
+struct LocalClusterFixture {
     folder: tempfile::TempDir,
 }
 
-impl Fixture {
+impl LocalClusterFixture {
     fn new() -> Self {
         Self {
             folder: tempfile::tempdir().unwrap(),
@@ -70,7 +70,7 @@ impl Fixture {
         let pid = Pid::from_child(&child);
         let (sender, receiver) = std::sync::mpsc::channel();
         std::thread::spawn(move || sender.send(child.wait_with_output()));
-        match receiver.recv_timeout(PATIENCE) {
+        match receiver.recv_timeout(TIMEOUT) {
             Ok(output) => output.unwrap(),
             Err(_) => {
                 let _ = kill_process(pid, Signal::KILL);
@@ -158,7 +158,7 @@ impl Fixture {
     }
 }
 
-impl Drop for Fixture {
+impl Drop for LocalClusterFixture {
     fn drop(&mut self) {
         // Stops what a failed test left running. After a successful test there is nothing to stop.
         let _ = self.run(&["down", "--delete-data"]);
@@ -169,10 +169,10 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < PATIENCE, "{what} did not happen");
+        assert!(start.elapsed() < TIMEOUT, "{what} did not happen");
     }
 }
 
@@ -182,7 +182,7 @@ fn pid(value: &Value) -> Pid {
 
 #[test]
 fn a_cluster_lives_through_crashes_changes_and_restarts() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let shown = f.up(
         &f.file("{mode: multi-master, nameServer: {replicas: 1}}"),
         &[],
@@ -237,7 +237,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     // A pod that crashes is restarted with all its data.
     let before = f.pod("demo-broker-0-0");
     kill_process(pid(&before), Signal::KILL).unwrap();
-    until("the restart", || {
+    wait_until("the restart", || {
         let pod = f.pod("demo-broker-0-0");
         pod["restarts"] == 1 && pod["phase"] == "Ready"
     });
@@ -270,7 +270,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     assert_eq!(reserved, vec!["7", "7", "7"]);
     a_group_is_closed_before_it_goes_and_opened_again(&f);
 
-    let addresses = |f: &Fixture| {
+    let addresses = |f: &LocalClusterFixture| {
         f.pods()
             .iter()
             .map(|p| p["address"].clone())
@@ -302,7 +302,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
 }
 
 /// The last of three groups has a topic that the others lack.
-fn a_group_is_closed_before_it_goes_and_opened_again(f: &Fixture) {
+fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
     let last = f.pod("demo-broker-2-0")["address"].clone();
     let last = last.as_str().unwrap();
     f.ok(&["mqadmin", "updateTopic", "-b", last, "-t", "only-there"]);
@@ -332,7 +332,7 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &Fixture) {
 
 #[test]
 fn a_group_shares_its_progress() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
     // With -n, `status` is about the cluster of these name servers.
     let name_server = f.pod("demo-namesrv-0")["address"].clone();
@@ -368,7 +368,7 @@ fn a_group_shares_its_progress() {
 /// Every family of commands once. `tests/clients/run.sh mqadmin-ours` compares the whole output with that of Apache's tool.
 #[test]
 fn commands_of_mqadmin_work_on_a_local_cluster() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
     let mqadmin =
         |line: &str| f.ok(&[&["mqadmin"], &*line.split(' ').collect::<Vec<_>>()].concat());
@@ -458,7 +458,7 @@ spec: {cluster: demo, publish: [invoices]}
 
 #[test]
 fn users_and_certificates_come_from_the_same_file() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     // The group has a leader at any time, while it gets users and certificates step by step.
     f.up(&f.file("{mode: dledger, nameServer: {replicas: 1}}"), &[]);
     f.ok(&["send", "-t", "invoices", "-m", "before"]);
@@ -547,7 +547,7 @@ fn users_and_certificates_come_from_the_same_file() {
 
 #[test]
 fn ctrl_c_stops_brokers_before_name_servers() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let file = f.file("{mode: single-master}");
     let mut child = f
         .command(&["up", "-f", file.to_str().unwrap()])
@@ -585,7 +585,7 @@ fn ctrl_c_stops_brokers_before_name_servers() {
 #[test]
 #[cfg(target_os = "linux")]
 fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let file = f.file("{mode: single-master}");
     f.up(&file, &[]);
     f.ok(&["send", "-t", "t", "-m", "kept"]);
@@ -595,7 +595,7 @@ fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
             .unwrap();
     let pods: Vec<Pid> = f.pods().iter().map(pid).collect();
     kill_process(supervisor, Signal::KILL).unwrap();
-    until("the end of the pods", || {
+    wait_until("the end of the pods", || {
         pods.iter().all(|p| test_kill_process(*p).is_err())
     });
     assert!(f.ok(&["status"]).contains("demo: stopped"));
@@ -605,7 +605,7 @@ fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
 
 #[test]
 fn one_loopback_address_is_enough() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let file = f.file("{mode: multi-master}");
     f.up(&file, &["--single-address"]);
     assert!(
@@ -620,15 +620,15 @@ fn one_loopback_address_is_enough() {
 }
 
 /// The master's address and the lag of each slave, when the slaves have all messages.
-fn slaves_caught_up(f: &Fixture) {
-    until("the slaves to have everything", || {
+fn slaves_caught_up(f: &LocalClusterFixture) {
+    wait_until("the slaves to have everything", || {
         let pods = f.pods();
         let mut slaves = pods.iter().filter(|p| p["role"] == "slave").peekable();
         slaves.peek().is_some() && slaves.all(|p| p["lagBytes"] == 0)
     });
 }
 
-fn roles(f: &Fixture) -> Vec<(String, String)> {
+fn roles(f: &LocalClusterFixture) -> Vec<(String, String)> {
     let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
     f.pods()
         .iter()
@@ -639,7 +639,7 @@ fn roles(f: &Fixture) -> Vec<(String, String)> {
 
 #[test]
 fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let spec = |mode: &str, hours: u32| {
         format!(
             "{{mode: {mode}, nameServer: {{replicas: 1}}, broker: {{config: {{fileReservedTime: {hours}}}}}}}"
@@ -658,7 +658,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     assert!(table.contains("slave") && table.contains("0 B"), "{table}");
 
     // After a change of the mode only the masters restart, because slaves work the same way in both modes.
-    let slaves = |f: &Fixture| -> Vec<Value> {
+    let slaves = |f: &LocalClusterFixture| -> Vec<Value> {
         ["demo-broker-0-1", "demo-broker-1-1"]
             .map(|name| f.pod(name)["pid"].clone())
             .to_vec()
@@ -694,14 +694,14 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
 
 #[test]
 fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let spec = |hours: u32| {
         format!(
             "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{config: {{fileReservedTime: {hours}}}}}}}"
         )
     };
     f.up(&f.file(&spec(48)), &[]);
-    let leader = |f: &Fixture| {
+    let leader = |f: &LocalClusterFixture| {
         let led: Vec<String> = roles(f)
             .into_iter()
             .filter(|(_, role)| role == "leader")
@@ -714,7 +714,7 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     assert_eq!(followers().count(), 2);
     let term = f.pod(&first)["term"].as_i64().unwrap();
     assert!(f.ok(&["status"]).contains(&format!("leader (term {term})")));
-    until("the followers to have everything", || {
+    wait_until("the followers to have everything", || {
         followers().count() == 2 && followers().all(|p| p["lagBytes"] == 0)
     });
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "20", "-q"]);
@@ -731,19 +731,19 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
 
     // The leader is killed. Another member with all messages is elected, before or after the killed one is back.
     let mut led = None;
-    until("a leader", || {
+    wait_until("a leader", || {
         led = leader(&f);
         led.is_some()
     });
     let led = led.unwrap();
     kill_process(pid(&f.pod(&led)), Signal::KILL).unwrap();
-    until("the death to be seen", || f.pod(&led)["restarts"] == 1);
-    until("a send to be taken", || {
+    wait_until("the death to be seen", || f.pod(&led)["restarts"] == 1);
+    wait_until("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    until("every member", || {
+    wait_until("every member", || {
         f.pods().iter().all(|p| p["phase"] == "Ready") && leader(&f).is_some()
     });
     assert!(f.bodies("orders").len() >= 21);
@@ -751,7 +751,7 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
 
 #[test]
 fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let up = |members: u32| {
         let spec = format!(
             "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{replicasPerGroup: {members}}}}}"
@@ -777,12 +777,12 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         let pid = i32::try_from(pid.as_i64().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     }
-    until("a send to be taken", || {
+    wait_until("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    until("all to be back", || {
+    wait_until("all to be back", || {
         f.pods().iter().all(|p| p["phase"] == "Ready")
     });
     assert!(f.bodies("orders").len() >= 21);
@@ -790,7 +790,7 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
 
 #[test]
 fn masters_stop_before_their_slaves() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let file = f.file("{mode: 2m-2s-sync, nameServer: {replicas: 1}, broker: {groups: 1}}");
     let mut child = f
         .command(&["up", "--single-address", "-f", file.to_str().unwrap()])
@@ -819,7 +819,7 @@ fn masters_stop_before_their_slaves() {
 
 #[test]
 fn mistakes_are_one_clear_line() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let up = |spec: &str| f.fails(1, &["up", "-f", f.file(spec).to_str().unwrap()]);
     assert!(
         up("{mode: 2m-2s-sync, broker: {replicasPerGroup: 1}}")
@@ -856,7 +856,7 @@ fn mistakes_are_one_clear_line() {
 
 #[test]
 fn whoever_reads_the_output_may_stop_early() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     let mut child = f
         .command(&["status"])
         .stdout(Stdio::piped())
@@ -874,7 +874,7 @@ fn whoever_reads_the_output_may_stop_early() {
 
 #[test]
 fn it_is_the_servers_by_its_first_argument_or_its_name() {
-    let f = Fixture::new();
+    let f = LocalClusterFixture::new();
     assert!(f.ok(&["mqnamesrv", "-p"]).contains("listenPort=9876"));
     assert!(f.ok(&["mqbroker", "-p"]).contains("listenPort=10911"));
     let link = f.folder.path().join("mqnamesrv");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt as _;
@@ -13,7 +13,7 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{Space, lives, until};
+use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::{NAMESRV, RATE, cluster};
 
 /// Messages of each client that speaks gRPC.
@@ -21,13 +21,13 @@ const MESSAGES: u32 = 200;
 
 /// One client uses only addresses of the nodes, another one only those inside, at the same time. The fast port answers
 /// under both.
-pub(crate) async fn clients_outside_and_inside_at_once(space: Space) -> Result<()> {
+pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["access"] = json!({"type": "NodePort", "firstPort": 30100});
     space.apply(&demo).await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let status = until("addresses for clients outside", async || {
+    space.wait_ready("demo").await?;
+    let status = wait_until("addresses for clients outside", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;
         let status = status.context("no status")?;
         let known = status
@@ -43,11 +43,15 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: Space) -> Result<(
         .and_then(|servers| servers.external_address);
     let servers = servers.context("no address of the name servers")?;
 
-    let outside = clients.flow(JAVA[0], &servers, "outside", RATE).await?;
-    let inside = clients.flow(JAVA[1], NAMESRV, "inside", RATE).await?;
+    let outside = clients
+        .start_traffic(JAVA[0], &servers, "outside", RATE)
+        .await?;
+    let inside = clients
+        .start_traffic(JAVA[1], NAMESRV, "inside", RATE)
+        .await?;
     // This program runs outside of the cluster.
     let client = RemotingClient::new(ClientConfig::default());
-    let admin = Admin::new(client, servers).with_timeout(Duration::from_secs(5));
+    let admin = AdminClient::new(client, servers).with_timeout(Duration::from_secs(5));
     let route = admin.topic_route("inside").await?.context("no route")?;
     let known: Vec<&String> = route
         .broker_datas
@@ -90,12 +94,14 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: Space) -> Result<(
 
 /// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted with their
 /// StatefulSet.
-pub(crate) async fn volumes_grow_under_load(space: Space) -> Result<()> {
+pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> {
     let storage = json!({"storage": {"size": "1Gi", "whenDeleted": "Delete"}});
     space.apply(&cluster("demo", "2m-2s-sync", storage)).await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let flow = clients.flow(JAVA[1], NAMESRV, "grows", RATE).await?;
+    space.wait_ready("demo").await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "grows", RATE)
+        .await?;
     let claims = async || -> Result<BTreeMap<String, (Option<String>, String)>> {
         let claims = space
             .list::<PersistentVolumeClaim>("rocketcluster.io/component=broker")
@@ -112,10 +118,13 @@ pub(crate) async fn volumes_grow_under_load(space: Space) -> Result<()> {
         };
         Ok(claims.into_iter().map(row).collect())
     };
-    let (before, pods) = (claims().await?, lives(&space.pods("demo", "broker").await?));
+    let (before, pods) = (
+        claims().await?,
+        pod_incarnations(&space.pods("demo", "broker").await?),
+    );
     let size = |size: &str| json!({"spec": {"broker": {"storage": {"size": size}}}});
     space.patch("demo", &size("2Gi")).await?;
-    until("all volumes to have 2Gi", async || {
+    wait_until("all volumes to have 2Gi", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;
         let status = status.context("no status")?;
         ensure!(
@@ -128,17 +137,17 @@ pub(crate) async fn volumes_grow_under_load(space: Space) -> Result<()> {
         Ok(())
     })
     .await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     let after = claims().await?;
     let uids = |claims: &BTreeMap<String, (Option<String>, String)>| -> Vec<Option<String>> {
         claims.values().map(|(uid, _)| uid.clone()).collect()
     };
     ensure!(uids(&before) == uids(&after), "{before:?} became {after:?}");
-    let now = lives(&space.pods("demo", "broker").await?);
+    let now = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(now == pods, "{pods:?} became {now:?}");
     flow.end().await?;
     match space.patch("demo", &size("1Gi")).await {
         Ok(_) => anyhow::bail!("a smaller volume was accepted"),
-        Err(e) => crate::kubernetes::says(&e, "a volume cannot shrink"),
+        Err(e) => crate::kubernetes::expect_error_contains(&e, "a volume cannot shrink"),
     }
 }

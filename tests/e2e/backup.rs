@@ -5,11 +5,11 @@ use std::time::Duration;
 use admin::send_to;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::api::{RocketBackup, RocketCluster, Role};
+use operator_core::api::{ReplicaRole, RocketBackup, RocketCluster};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use serde_json::{Value, json};
 
-use crate::kubernetes::{Space, is_ready, until};
+use crate::kubernetes::{TestNamespace, is_ready, wait_until};
 use crate::scenarios::cluster;
 use crate::topics::{admin, list, object};
 
@@ -19,7 +19,7 @@ const GROUP: &str = "billing";
 const MAX_STOP: Duration = Duration::from_secs(50);
 
 /// A server for S3 with the bucket `backups`, and a Secret that leads to it.
-fn s3(space: &Space) -> Value {
+fn s3(space: &TestNamespace) -> Value {
     let image = format!("{}/clients:dev", space.world.repository);
     let (key, secret) = ("AKIAIOSFODNN7EXAMPLE", "a secret of this test");
     let command = [
@@ -62,10 +62,10 @@ fn s3(space: &Space) -> Value {
 }
 
 /// The address of a cluster's only master.
-async fn master(space: &Space, cluster: &str) -> Result<String> {
+async fn master(space: &TestNamespace, cluster: &str) -> Result<String> {
     let status = space.get::<RocketCluster>(cluster).await?.status;
     let brokers = status.context("no status")?.brokers;
-    let master = brokers.iter().find(|b| b.role == Some(Role::Master));
+    let master = brokers.iter().find(|b| b.role == Some(ReplicaRole::Master));
     let pod = space.get::<Pod>(&master.context("no master")?.pod).await?;
     ensure!(is_ready(&pod), "the master is not ready");
     let ip = pod.status.and_then(|status| status.pod_ip);
@@ -85,7 +85,7 @@ async fn send(broker: &str, bodies: &[&str]) -> Result<()> {
 }
 
 /// What the consumers of a restored cluster get next.
-async fn unread(space: &Space, cluster: &str) -> Result<String> {
+async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
     let (admin, broker) = (admin(), master(space, cluster).await?);
     let offset = admin.consumer_offset(&broker, GROUP, TOPIC, 0).await?;
     let (messages, _) = admin
@@ -98,7 +98,12 @@ async fn unread(space: &Space, cluster: &str) -> Result<String> {
 /// Messages are partly consumed, a backup is requested, and the cluster goes on. Then it is deleted. A new cluster with
 /// another name has everything up to the last message, another one the state of the requested backup, and consumers
 /// continue where they were.
-async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -> Result<()> {
+async fn begin_with_backups(
+    space: TestNamespace,
+    old: &str,
+    new: &str,
+    earlier: &str,
+) -> Result<()> {
     let to = json!({"to": "s3://backups/e2e", "secretName": "s3"});
     let mut old = cluster(
         "old",
@@ -109,7 +114,7 @@ async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -
     old["spec"]["security"] = json!({"authentication": {"mode": "Permissive"}});
     space.apply(&s3(&space)).await?;
     space.apply(&old).await?;
-    space.ready("old").await?;
+    space.wait_ready("old").await?;
     let (admin, broker) = (admin(), master(&space, "old").await?);
     admin
         .create_topic(&broker, &TopicConfig::new(TOPIC, 1, 6))
@@ -124,7 +129,7 @@ async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -
     space
         .apply(&object("RocketBackup", "before", json!({"cluster": "old"})))
         .await?;
-    until("RocketBackup before to be complete", async || {
+    wait_until("RocketBackup before to be complete", async || {
         let status = space.get::<RocketBackup>("before").await?.status;
         let status = status.context("no status")?;
         ensure!(status.completed_at.is_some(), "{:?}", status.conditions);
@@ -138,7 +143,7 @@ async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -
 
     let began = std::time::Instant::now();
     space.kubectl(&["delete", "rocketcluster", "old"]).await?;
-    until("the old cluster to be gone", async || {
+    wait_until("the old cluster to be gone", async || {
         let left = space.pods("old", "broker").await?.len();
         ensure!(left == 0, "{left} pods are left");
         Ok(())
@@ -155,7 +160,7 @@ async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -
     let earlier = cluster("earlier", earlier, from(json!("before")));
     space.apply(&list(&[new, earlier])).await?;
     for (name, expected) in [("new", "c d e"), ("earlier", "b c")] {
-        space.ready(name).await?;
+        space.wait_ready(name).await?;
         let messages = unread(&space, name).await?;
         // The offsets of the requested backup may be some seconds older than it.
         ensure!(messages.ends_with(expected), "{name}: {messages}");
@@ -164,12 +169,14 @@ async fn begin_with_backups(space: Space, old: &str, new: &str, earlier: &str) -
     Ok(())
 }
 
-pub(crate) async fn a_new_cluster_begins_with_the_backup_of_another(space: Space) -> Result<()> {
+pub(crate) async fn a_new_cluster_begins_with_the_backup_of_another(
+    space: TestNamespace,
+) -> Result<()> {
     begin_with_backups(space, "2m-2s-async", "2m-2s-async", "single-master").await
 }
 
 pub(crate) async fn a_new_dledger_group_begins_with_the_backup_of_another(
-    space: Space,
+    space: TestNamespace,
 ) -> Result<()> {
     begin_with_backups(space, "dledger", "dledger", "dledger").await
 }

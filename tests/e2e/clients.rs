@@ -12,13 +12,13 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::kubernetes::{Space, is_ready, run, until};
+use crate::kubernetes::{TestNamespace, is_ready, run, wait_until};
 
 /// Versions of the Apache Java clients in the image.
 pub(crate) const JAVA: [&str; 2] = ["4.9.8", "5.3.3"];
 /// Limit of the wait for a client's next line, in case the client hangs. Otherwise it stops by itself when no message
 /// arrives for five minutes.
-const NEXT_LINE: Duration = Duration::from_secs(900);
+const LINE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Lines about a phase begin with this text.
 const PHASE: &str = "phase ";
@@ -27,7 +27,7 @@ const PHASE: &str = "phase ";
 const LAST_ERRORS: usize = 60;
 
 /// Counts failed sends by their reason. Ids and times are cut off, so that equal reasons are counted together.
-fn kinds(errors: &str) -> BTreeMap<&str, usize> {
+fn failures_by_reason(errors: &str) -> BTreeMap<&str, usize> {
     let mut kinds = BTreeMap::new();
     for line in errors.lines().filter_map(|l| l.strip_prefix("send: ")) {
         let kind = line.split([',', '<']).next().unwrap_or(line);
@@ -38,8 +38,8 @@ fn kinds(errors: &str) -> BTreeMap<&str, usize> {
 
 /// A pod with all clients, in which commands run.
 #[derive(Clone)]
-pub(crate) struct Clients {
-    space: Space,
+pub(crate) struct ClientPod {
+    space: TestNamespace,
     /// Options of the Java clients.
     options: Vec<String>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Clients {
 /// The numbers that a client reports.
 #[derive(Deserialize, Clone, Copy, Debug)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Report {
+pub(crate) struct TrafficReport {
     pub(crate) acked: u64,
     pub(crate) missing: u64,
     /// Sends that failed although the client had retried by itself; each was repeated until it was acknowledged.
@@ -70,7 +70,7 @@ pub(crate) struct Report {
     pub(crate) start_ms: u64,
 }
 
-impl Report {
+impl TrafficReport {
     /// The sum of two consecutive phases.
     pub(crate) fn and(self, next: Self) -> Self {
         Self {
@@ -86,9 +86,9 @@ impl Report {
     }
 }
 
-impl Space {
+impl TestNamespace {
     /// Starts the client pod of this namespace, optionally on a certain node.
-    pub(crate) async fn clients(&self, node: Option<&str>) -> Result<Clients> {
+    pub(crate) async fn clients(&self, node: Option<&str>) -> Result<ClientPod> {
         let image = format!("{}/clients:dev", self.world.repository);
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "clients"},
@@ -108,23 +108,23 @@ impl Space {
         }))?;
         let api = self.api::<Pod>();
         // Kubernetes creates the service account shortly after the namespace.
-        until("the client pod to be accepted", async || {
+        wait_until("the client pod to be accepted", async || {
             Ok(api.create(&PostParams::default(), &pod).await?)
         })
         .await?;
-        until("the client pod", async || {
+        wait_until("the client pod", async || {
             ensure!(is_ready(&self.get::<Pod>("clients").await?), "not ready");
             Ok(())
         })
         .await?;
-        Ok(Clients {
+        Ok(ClientPod {
             space: self.clone(),
             options: Vec::new(),
         })
     }
 }
 
-impl Clients {
+impl ClientPod {
     /// The same clients with these options of the JVM.
     pub(crate) fn with(&self, options: &[String]) -> Self {
         Self {
@@ -134,7 +134,7 @@ impl Clients {
     }
 
     /// Sends a message that the broker must refuse. Returns the client's error.
-    pub(crate) async fn refused(&self, namesrv: &str, topic: &str) -> Result<String> {
+    pub(crate) async fn expect_rejected(&self, namesrv: &str, topic: &str) -> Result<String> {
         run(
             &mut self.java(JAVA[1], &["refused", namesrv, topic, "1"]),
             None,
@@ -166,20 +166,20 @@ impl Clients {
     }
 
     /// Starts a producer that checks its messages and a push consumer, and waits until messages arrive.
-    pub(crate) async fn flow(
+    pub(crate) async fn start_traffic(
         &self,
         version: &str,
         namesrv: &str,
         topic: &str,
         rate: u32,
-    ) -> Result<Flow> {
+    ) -> Result<RunningTraffic> {
         let rate = rate.to_string();
         let mut child = self
             .java(version, &["flow", namesrv, topic, &rate])
             .spawn()?;
         let stdout = child.stdout.take().context("its output")?;
         let began = Instant::now();
-        let mut flow = Flow {
+        let mut flow = RunningTraffic {
             child,
             lines: BufReader::new(stdout).lines(),
             name: format!("Java {version} on {topic}"),
@@ -196,8 +196,8 @@ impl Clients {
         version: &str,
         namesrv: &str,
         topic: &str,
-    ) -> Result<Report> {
-        let flow = self.flow(version, namesrv, topic, 50).await?;
+    ) -> Result<TrafficReport> {
+        let flow = self.start_traffic(version, namesrv, topic, 50).await?;
         flow.end().await
     }
 
@@ -207,7 +207,7 @@ impl Clients {
         namesrv: &str,
         topic: &str,
         count: u32,
-    ) -> Result<Report> {
+    ) -> Result<TrafficReport> {
         let count = count.to_string();
         self.report(
             "Go",
@@ -222,7 +222,7 @@ impl Clients {
         endpoint: &str,
         topic: &str,
         count: u32,
-    ) -> Result<Report> {
+    ) -> Result<TrafficReport> {
         let count = count.to_string();
         let arguments = ["/grpc-client", endpoint, topic, &count];
         self.report("Go with gRPC", &mut self.exec(&arguments))
@@ -235,7 +235,7 @@ impl Clients {
         endpoint: &str,
         topic: &str,
         count: u32,
-    ) -> Result<Report> {
+    ) -> Result<TrafficReport> {
         let program = std::env::var_os("E2E_GRPC_CLIENT").context("E2E_GRPC_CLIENT is not set")?;
         let mut command = Command::new(program);
         command
@@ -247,7 +247,12 @@ impl Clients {
     }
 
     /// Sends until `count` messages are acknowledged.
-    pub(crate) async fn produce(&self, namesrv: &str, topic: &str, count: u32) -> Result<Report> {
+    pub(crate) async fn produce(
+        &self,
+        namesrv: &str,
+        topic: &str,
+        count: u32,
+    ) -> Result<TrafficReport> {
         let count = count.to_string();
         self.report(
             "Java producer",
@@ -257,7 +262,12 @@ impl Clients {
     }
 
     /// Reads with a new group from the first offset until `count` different messages have arrived.
-    pub(crate) async fn consume(&self, namesrv: &str, topic: &str, count: u32) -> Result<Report> {
+    pub(crate) async fn consume(
+        &self,
+        namesrv: &str,
+        topic: &str,
+        count: u32,
+    ) -> Result<TrafficReport> {
         let count = count.to_string();
         self.report(
             "Java consumer",
@@ -266,10 +276,10 @@ impl Clients {
         .await
     }
 
-    async fn report(&self, name: &str, command: &mut Command) -> Result<Report> {
+    async fn report(&self, name: &str, command: &mut Command) -> Result<TrafficReport> {
         let mut child = command.spawn()?;
         let stdout = child.stdout.take().context("its output")?;
-        Flow {
+        RunningTraffic {
             child,
             lines: BufReader::new(stdout).lines(),
             name: name.to_owned(),
@@ -281,14 +291,14 @@ impl Clients {
 }
 
 /// A running client.
-pub(crate) struct Flow {
+pub(crate) struct RunningTraffic {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     name: String,
     start_ms: u64,
 }
 
-impl Flow {
+impl RunningTraffic {
     async fn line_with(&mut self, beginning: &str) -> Result<String> {
         let wait = async {
             while let Some(line) = self.lines.next_line().await? {
@@ -298,7 +308,7 @@ impl Flow {
             }
             anyhow::Ok(None)
         };
-        let found = tokio::time::timeout(NEXT_LINE, wait).await;
+        let found = tokio::time::timeout(LINE_TIMEOUT, wait).await;
         match found {
             Ok(Ok(Some(line))) => Ok(line),
             Ok(Err(e)) => Err(e),
@@ -310,16 +320,16 @@ impl Flow {
                 self.child.start_kill()?;
                 let errors = self.errors().await;
                 bail!(
-                    "{}: no \"{beginning}\" in {NEXT_LINE:?}: {errors}",
+                    "{}: no \"{beginning}\" in {LINE_TIMEOUT:?}: {errors}",
                     self.name
                 )
             }
         }
     }
 
-    fn told(&self, line: &str) -> Result<Report> {
-        let report: Report = serde_json::from_str(line).with_context(|| line.to_owned())?;
-        Ok(Report {
+    fn parse_report(&self, line: &str) -> Result<TrafficReport> {
+        let report: TrafficReport = serde_json::from_str(line).with_context(|| line.to_owned())?;
+        Ok(TrafficReport {
             start_ms: self.start_ms,
             ..report
         })
@@ -338,21 +348,21 @@ impl Flow {
 
     /// The numbers since the last phase, or since the first message, up to a send that is acknowledged now. The client
     /// continues.
-    pub(crate) async fn phase(&mut self) -> Result<Report> {
+    pub(crate) async fn phase(&mut self) -> Result<TrafficReport> {
         let input = self.child.stdin.as_mut().context("its input")?;
         input.write_all(b"\n").await?;
         input.flush().await?;
         let line = self.line_with(PHASE).await?;
-        let report = self.told(line.trim_start_matches(PHASE))?;
+        let report = self.parse_report(line.trim_start_matches(PHASE))?;
         println!("    {}, so far: {report:?}", self.name);
         Ok(report)
     }
 
     /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if one is missing.
-    pub(crate) async fn end(mut self) -> Result<Report> {
+    pub(crate) async fn end(mut self) -> Result<TrafficReport> {
         drop(self.child.stdin.take());
         let line = self.line_with("{").await?;
-        let report = self.told(&line)?;
+        let report = self.parse_report(&line)?;
         if report.missing > 0 {
             let errors = self.errors().await;
             bail!(
@@ -370,7 +380,7 @@ impl Flow {
             );
         }
         println!("    {}: {report:?}", self.name);
-        for (why, count) in kinds(&self.errors().await) {
+        for (why, count) in failures_by_reason(&self.errors().await) {
             println!("        {count} x {why}");
         }
         Ok(report)

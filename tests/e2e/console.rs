@@ -8,21 +8,21 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use operator_core::api::RocketCluster;
 use serde_json::{Value, json};
 
-use crate::kubernetes::{Space, lives, until};
+use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::cluster;
 
 /// A console starts in a namespace that is `restricted`, shows the brokers, is put back after manual changes, and goes
 /// with its field. No broker restarts.
-pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: Space) -> Result<()> {
+pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
-    space.ready("demo").await?;
-    let before = lives(&space.pods("demo", "broker").await?);
+    space.wait_ready("demo").await?;
+    let before = pod_incarnations(&space.pods("demo", "broker").await?);
     let ingress = json!({"host": "mq.example.org", "path": "/mq"});
     let console = json!({"spec": {"console": {"ingress": ingress}}});
     space.patch("demo", &console).await?;
-    opens(&space).await?;
+    wait_for_console(&space).await?;
     let ingress = space.get::<Ingress>("demo-console").await?;
     let ingress = serde_json::to_value(ingress.spec)?;
     ensure!(ingress["rules"][0]["host"] == "mq.example.org", "{ingress}");
@@ -40,7 +40,7 @@ pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: Space) -> 
         .api::<Service>()
         .delete("demo-console", &DeleteParams::default())
         .await?;
-    until("the console to be put back", async || {
+    wait_until("the console to be put back", async || {
         space.get::<Service>("demo-console").await?;
         let deployment = serde_json::to_value(space.get::<Deployment>("demo-console").await?)?;
         let container = &deployment["spec"]["template"]["spec"]["containers"][0];
@@ -49,12 +49,12 @@ pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: Space) -> 
         Ok(())
     })
     .await?;
-    opens(&space).await?;
+    wait_for_console(&space).await?;
 
     space
         .patch("demo", &json!({"spec": {"console": null}}))
         .await?;
-    until("the console to be gone", async || {
+    wait_until("the console to be gone", async || {
         let left = space
             .api::<Deployment>()
             .get_metadata_opt("demo-console")
@@ -68,14 +68,14 @@ pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: Space) -> 
         Ok(())
     })
     .await?;
-    let after = lives(&space.pods("demo", "broker").await?);
+    let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(after == before, "{before:?} became {after:?}");
     Ok(())
 }
 
 /// Waits until the status says that the console is ready, and its first page has an answer of the broker.
-async fn opens(space: &Space) -> Result<()> {
-    until("the console to show the broker", async || {
+async fn wait_for_console(space: &TestNamespace) -> Result<()> {
+    wait_until("the console to show the broker", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;
         let status = status.context("no status")?;
         let row = status.console.context("no console in the status")?;

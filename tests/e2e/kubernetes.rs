@@ -19,14 +19,14 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::figures::Figures;
+use crate::stats::DisruptionStats;
 
 /// The namespace of the operator.
 pub(crate) const OPERATOR_NAMESPACE: &str = "rocketcluster-system";
 /// Interval in which a condition is checked.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(250);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A wait fails if nothing that it watches has changed for this long.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Lines of each command's output that are kept after a failure.
 const DIAGNOSIS_LINES: usize = 150;
 /// Label of every namespace that the tests create.
@@ -34,7 +34,7 @@ const SCENARIO_LABEL: &str = "rocketcluster-e2e";
 
 /// The cluster and the images under test.
 #[derive(Clone)]
-pub(crate) struct World {
+pub(crate) struct TestEnvironment {
     pub(crate) client: Client,
     /// Images are `<repository>/mqbroker:<tag>` and so on.
     pub(crate) repository: String,
@@ -45,12 +45,12 @@ pub(crate) struct World {
     version: String,
     nodes: usize,
     /// Collected numbers of all scenarios.
-    pub(crate) figures: Figures,
+    pub(crate) stats: DisruptionStats,
     /// Folder with the scripts of the cluster, if `run.sh` started it. Only then can the tests cut a node's power.
     pub(crate) scripts: Option<PathBuf>,
 }
 
-impl World {
+impl TestEnvironment {
     pub(crate) async fn connect() -> Result<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"))
             .parent()
@@ -69,7 +69,7 @@ impl World {
         Ok(Self {
             version: version.git_version,
             nodes,
-            figures: Figures::default(),
+            stats: DisruptionStats::default(),
             client,
             repository: variable("REPOSITORY", "localhost/rocketcluster"),
             tag: variable("TAG", "dev"),
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// A description of the cluster and the machine, for the table of numbers.
-    pub(crate) fn described(&self) -> String {
+    pub(crate) fn description(&self) -> String {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         format!(
             "Kubernetes {} with {} nodes on a machine with {cores} cores",
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Creates a namespace for a scenario.
-    pub(crate) async fn namespace(&self, scenario: &str) -> Result<Space> {
+    pub(crate) async fn namespace(&self, scenario: &str) -> Result<TestNamespace> {
         let name = format!(
             "e2e-{}-{:x}",
             scenario.replace('_', "-"),
@@ -142,7 +142,7 @@ impl World {
         Api::<Namespace>::all(self.client.clone())
             .create(&PostParams::default(), &namespace)
             .await?;
-        Ok(Space {
+        Ok(TestNamespace {
             world: self.clone(),
             name,
         })
@@ -157,7 +157,7 @@ impl World {
     }
 
     /// Deletes the namespaces without waiting. With `E2E_KEEP` they are kept for inspection.
-    pub(crate) async fn forget_namespaces(&self, scenario: &str) {
+    pub(crate) async fn delete_namespaces(&self, scenario: &str) {
         if std::env::var_os("E2E_KEEP").is_some() {
             return;
         }
@@ -277,9 +277,12 @@ pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<St
     Ok(out)
 }
 
-/// Repeats `look` until it returns `Ok`. It fails when the error has not changed for [`PATIENCE`], because on a slow
+/// Repeats `look` until it returns `Ok`. It fails when the error has not changed for [`TIMEOUT`], because on a slow
 /// machine the whole wait may take long. The last error is reported.
-pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub(crate) async fn wait_until<T>(
+    what: &str,
+    mut look: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     let mut seen = String::new();
     let mut changed = Instant::now();
     loop {
@@ -291,23 +294,23 @@ pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T
         if now != seen {
             seen = now;
             changed = Instant::now();
-        } else if changed.elapsed() >= PATIENCE {
-            let told = format!("nothing changed for {PATIENCE:?} while waiting for {what}");
+        } else if changed.elapsed() >= TIMEOUT {
+            let told = format!("nothing changed for {TIMEOUT:?} while waiting for {what}");
             return Err(problem.context(told));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The namespace of a scenario.
 #[derive(Clone)]
-pub(crate) struct Space {
-    pub(crate) world: World,
+pub(crate) struct TestNamespace {
+    pub(crate) world: TestEnvironment,
     pub(crate) name: String,
 }
 
 /// A namespaced kind of object that the client library can read.
-pub(crate) trait Kind:
+pub(crate) trait NamespacedResource:
     kube::Resource<DynamicType = (), Scope = kube::core::NamespaceResourceScope>
     + Clone
     + DeserializeOwned
@@ -319,20 +322,20 @@ impl<
         + Clone
         + DeserializeOwned
         + std::fmt::Debug,
-> Kind for K
+> NamespacedResource for K
 {
 }
 
-impl Space {
-    pub(crate) fn api<K: Kind>(&self) -> Api<K> {
+impl TestNamespace {
+    pub(crate) fn api<K: NamespacedResource>(&self) -> Api<K> {
         Api::namespaced(self.world.client.clone(), &self.name)
     }
 
-    pub(crate) async fn get<K: Kind>(&self, name: &str) -> Result<K> {
+    pub(crate) async fn get<K: NamespacedResource>(&self, name: &str) -> Result<K> {
         Ok(self.api::<K>().get(name).await?)
     }
 
-    pub(crate) async fn list<K: Kind>(&self, labels: &str) -> Result<Vec<K>> {
+    pub(crate) async fn list<K: NamespacedResource>(&self, labels: &str) -> Result<Vec<K>> {
         Ok(self
             .api::<K>()
             .list(&ListParams::default().labels(labels))
@@ -365,10 +368,10 @@ impl Space {
     }
 
     /// Checks that the API server refuses the manifest with this message.
-    pub(crate) async fn refused(&self, manifest: &Value, sentence: &str) -> Result<()> {
+    pub(crate) async fn expect_rejected(&self, manifest: &Value, sentence: &str) -> Result<()> {
         match self.apply(manifest).await {
             Ok(()) => bail!("accepted, instead of refused with \"{sentence}\": {manifest}"),
-            Err(e) => says(&e, sentence),
+            Err(e) => expect_error_contains(&e, sentence),
         }
     }
 
@@ -381,8 +384,8 @@ impl Space {
     }
 
     /// Waits until the operator has processed the last change and reports Ready.
-    pub(crate) async fn ready(&self, name: &str) -> Result<RocketCluster> {
-        until(&format!("RocketCluster {name} to be Ready"), async || {
+    pub(crate) async fn wait_ready(&self, name: &str) -> Result<RocketCluster> {
+        wait_until(&format!("RocketCluster {name} to be Ready"), async || {
             let cluster = self.get::<RocketCluster>(name).await?;
             condition(&cluster, "Ready", "True")?;
             Ok(cluster)
@@ -407,8 +410,8 @@ impl Space {
     }
 
     /// Waits until a new pod with this name is ready, with another uid than the old one.
-    pub(crate) async fn replaced(&self, name: &str, old_uid: &str) -> Result<Pod> {
-        until(&format!("pod {name} to be there again"), async || {
+    pub(crate) async fn wait_replaced(&self, name: &str, old_uid: &str) -> Result<Pod> {
+        wait_until(&format!("pod {name} to be there again"), async || {
             let pod = self.get::<Pod>(name).await?;
             ensure!(
                 pod.uid().as_deref() != Some(old_uid),
@@ -437,13 +440,13 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
 /// Finds out which pods are restarting: those that are missing, stopping, or new and not ready yet. A pod that is only
 /// not ready for a while does not count, for example a slave without its master.
 #[derive(Default)]
-pub(crate) struct Restarting {
+pub(crate) struct RestartTracker {
     /// The uid with which each pod was ready last.
     ready: BTreeMap<String, Option<String>>,
 }
 
-impl Restarting {
-    pub(crate) fn look(&mut self, now: &BTreeMap<String, Pod>) -> Vec<String> {
+impl RestartTracker {
+    pub(crate) fn observe(&mut self, now: &BTreeMap<String, Pod>) -> Vec<String> {
         for (name, pod) in now.iter().filter(|(_, pod)| is_ready(pod)) {
             self.ready.insert(name.clone(), pod.uid());
         }
@@ -469,7 +472,9 @@ pub(crate) fn restarts(pod: &Pod) -> i32 {
 }
 
 /// The uid and the number of restarts of every pod. They stay equal if no pod was touched.
-pub(crate) fn lives(pods: &BTreeMap<String, Pod>) -> BTreeMap<String, (Option<String>, i32)> {
+pub(crate) fn pod_incarnations(
+    pods: &BTreeMap<String, Pod>,
+) -> BTreeMap<String, (Option<String>, i32)> {
     pods.iter()
         .map(|(name, pod)| (name.clone(), (pod.uid(), restarts(pod))))
         .collect()
@@ -500,7 +505,7 @@ pub(crate) fn condition(cluster: &RocketCluster, type_: &str, status: &str) -> R
 }
 
 /// Checks that an error contains this text.
-pub(crate) fn says(error: &anyhow::Error, sentence: &str) -> Result<()> {
+pub(crate) fn expect_error_contains(error: &anyhow::Error, sentence: &str) -> Result<()> {
     let told = format!("{error:#}");
     ensure!(
         told.contains(sentence),

@@ -9,14 +9,14 @@ mod access;
 mod backup;
 mod clients;
 mod console;
-mod figures;
 mod kubernetes;
+mod maintenance;
 mod replicated;
 mod scaling;
 mod scenarios;
 mod security;
+mod stats;
 mod topics;
-mod upkeep;
 
 use std::num::NonZero;
 use std::panic::AssertUnwindSafe;
@@ -26,14 +26,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use futures::{FutureExt as _, StreamExt as _};
 
-use kubernetes::World;
+use kubernetes::TestEnvironment;
 use scenarios::{SCENARIOS, Scenario};
 
 /// Longest time of a scenario. Its waits fail by themselves when nothing changes; this limit is for endless changes.
-const SCENARIO_LIMIT: Duration = Duration::from_secs(1_800);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// How many scenarios run at the same time, by the number of cores. They spend most of their time waiting.
-fn at_a_time() -> usize {
+fn concurrency() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get) + 1
 }
 
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
     }
 }
 
-enum Outcome {
+enum ScenarioOutcome {
     Ok,
     Ignored,
     Failed,
@@ -73,7 +73,7 @@ async fn run(filters: &[String]) -> Result<bool> {
         .collect();
     let filtered_out = SCENARIOS.len() - chosen.len();
     println!("\nrunning {} tests", chosen.len());
-    let world = World::connect().await.context("the cluster")?;
+    let world = TestEnvironment::connect().await.context("the cluster")?;
     world
         .install_operator(&world.tag)
         .await
@@ -81,9 +81,9 @@ async fn run(filters: &[String]) -> Result<bool> {
 
     // Scenarios that disturb others run alone at the end.
     let (alone, together): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|s| s.alone);
-    let mut outcomes: Vec<Outcome> = futures::stream::iter(together)
+    let mut outcomes: Vec<ScenarioOutcome> = futures::stream::iter(together)
         .map(|scenario| run_one(&world, scenario))
-        .buffer_unordered(at_a_time())
+        .buffer_unordered(concurrency())
         .collect()
         .await;
     for scenario in alone {
@@ -91,30 +91,31 @@ async fn run(filters: &[String]) -> Result<bool> {
     }
 
     world
-        .figures
-        .tell(&world.root, &world.described())
+        .stats
+        .publish(&world.root, &world.description())
         .context("the table of figures")?;
-    let count = |wanted: fn(&Outcome) -> bool| outcomes.iter().filter(|o| wanted(o)).count();
-    let failed = count(|o| matches!(o, Outcome::Failed));
+    let count =
+        |wanted: fn(&ScenarioOutcome) -> bool| outcomes.iter().filter(|o| wanted(o)).count();
+    let failed = count(|o| matches!(o, ScenarioOutcome::Failed));
     println!(
         "\ntest result: {}. {} passed; {failed} failed; {} ignored; 0 measured; {filtered_out} filtered out; finished in {:.2}s\n",
         if failed == 0 { "ok" } else { "FAILED" },
-        count(|o| matches!(o, Outcome::Ok)),
-        count(|o| matches!(o, Outcome::Ignored)),
+        count(|o| matches!(o, ScenarioOutcome::Ok)),
+        count(|o| matches!(o, ScenarioOutcome::Ignored)),
         began.elapsed().as_secs_f64(),
     );
     Ok(failed == 0)
 }
 
-async fn run_one(world: &World, scenario: &Scenario) -> Outcome {
+async fn run_one(world: &TestEnvironment, scenario: &Scenario) -> ScenarioOutcome {
     if let Some(reason) = (scenario.unless)(world) {
         println!("test {} ... ignored, {reason}", scenario.name);
-        return Outcome::Ignored;
+        return ScenarioOutcome::Ignored;
     }
     let began = Instant::now();
     let result = tokio::time::timeout(
-        SCENARIO_LIMIT,
-        AssertUnwindSafe(play(world, scenario)).catch_unwind(),
+        SCENARIO_TIMEOUT,
+        AssertUnwindSafe(run_scenario(world, scenario)).catch_unwind(),
     )
     .await;
     let result = match result {
@@ -127,13 +128,13 @@ async fn run_one(world: &World, scenario: &Scenario) -> Outcome {
                 .or_else(|| panic.downcast_ref::<&str>().copied())
                 .unwrap_or("?")
         )),
-        Err(_) => Err(anyhow!("not done after {SCENARIO_LIMIT:?}")),
+        Err(_) => Err(anyhow!("not done after {SCENARIO_TIMEOUT:?}")),
     };
     let seconds = began.elapsed().as_secs_f64();
     let outcome = match result {
         Ok(()) => {
             println!("test {} ... ok <{seconds:.1}s>", scenario.name);
-            Outcome::Ok
+            ScenarioOutcome::Ok
         }
         Err(e) => {
             println!(
@@ -141,14 +142,14 @@ async fn run_one(world: &World, scenario: &Scenario) -> Outcome {
                 scenario.name,
                 world.diagnosis(scenario.name).await
             );
-            Outcome::Failed
+            ScenarioOutcome::Failed
         }
     };
-    world.forget_namespaces(scenario.name).await;
+    world.delete_namespaces(scenario.name).await;
     outcome
 }
 
-async fn play(world: &World, scenario: &Scenario) -> Result<()> {
+async fn run_scenario(world: &TestEnvironment, scenario: &Scenario) -> Result<()> {
     let space = world.namespace(scenario.name).await?;
     (scenario.play)(space).await
 }

@@ -5,20 +5,20 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams};
-use operator_core::api::{RocketCluster, Role};
+use operator_core::api::{ReplicaRole, RocketCluster};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
-use crate::clients::{Flow, JAVA, Report};
+use crate::clients::{JAVA, RunningTraffic, TrafficReport};
 use crate::kubernetes::{
-    LOOK_AGAIN, OPERATOR_NAMESPACE, Restarting, Space, World, condition, is_ready, lives, restarts,
-    run, says, until,
+    OPERATOR_NAMESPACE, POLL_INTERVAL, RestartTracker, TestEnvironment, TestNamespace, condition,
+    expect_error_contains, is_ready, pod_incarnations, restarts, run, wait_until,
 };
 use crate::scenarios::{
     NAMESRV, RATE, cluster, needs_our_nodes, no_warnings, node_of, replace_all, wait_for_node,
@@ -32,7 +32,7 @@ const GAP: u64 = 10_000;
 pub(crate) const POWER_GAP: u64 = 30_000;
 
 /// The role of each broker pod according to the status.
-fn roles(cluster: &RocketCluster) -> BTreeMap<String, Role> {
+fn roles(cluster: &RocketCluster) -> BTreeMap<String, ReplicaRole> {
     cluster
         .status
         .iter()
@@ -41,7 +41,7 @@ fn roles(cluster: &RocketCluster) -> BTreeMap<String, Role> {
         .collect()
 }
 
-fn with_role(cluster: &RocketCluster, role: Role) -> BTreeSet<String> {
+fn with_role(cluster: &RocketCluster, role: ReplicaRole) -> BTreeSet<String> {
     roles(cluster)
         .into_iter()
         .filter(|(_, found)| *found == role)
@@ -50,7 +50,7 @@ fn with_role(cluster: &RocketCluster, role: Role) -> BTreeSet<String> {
 }
 
 /// The election term of a dledger group; 0 in other modes.
-fn elections(cluster: &RocketCluster) -> u64 {
+fn election_term(cluster: &RocketCluster) -> u64 {
     let terms = cluster.status.as_ref().and_then(|s| s.terms.as_deref());
     terms.and_then(|terms| terms.parse().ok()).unwrap_or(0)
 }
@@ -69,24 +69,29 @@ fn group_of(pod: &str) -> &str {
     pod.rsplit_once('-').map_or(pod, |(group, _)| group)
 }
 
-pub(crate) async fn masters_with_async_slaves_serve_and_roll(space: Space) -> Result<()> {
+pub(crate) async fn masters_with_async_slaves_serve_and_roll(space: TestNamespace) -> Result<()> {
     serve_and_roll(space, "2m-2s-async", 2, 4).await
 }
 
-pub(crate) async fn masters_with_sync_slaves_serve_and_roll(space: Space) -> Result<()> {
+pub(crate) async fn masters_with_sync_slaves_serve_and_roll(space: TestNamespace) -> Result<()> {
     serve_and_roll(space, "2m-2s-sync", 2, 4).await
 }
 
-pub(crate) async fn an_elected_group_serves_and_rolls(space: Space) -> Result<()> {
+pub(crate) async fn an_elected_group_serves_and_rolls(space: TestNamespace) -> Result<()> {
     serve_and_roll(space, "dledger", 1, 3).await
 }
 
 /// Starts a cluster, checks it with unmodified clients, and restarts it with a new image while messages are sent. In
 /// each group slaves and followers must restart before the master.
-async fn serve_and_roll(space: Space, mode: &str, masters: usize, brokers: usize) -> Result<()> {
+async fn serve_and_roll(
+    space: TestNamespace,
+    mode: &str,
+    masters: usize,
+    brokers: usize,
+) -> Result<()> {
     space.apply(&cluster("demo", mode, json!({}))).await?;
     let clients = space.clients(None).await?;
-    let ready = space.ready("demo").await?;
+    let ready = space.wait_ready("demo").await?;
     let told = ready
         .status
         .as_ref()
@@ -94,7 +99,7 @@ async fn serve_and_roll(space: Space, mode: &str, masters: usize, brokers: usize
         .unwrap_or_default();
     ensure!(told == format!("{brokers}/{brokers}"), "{told}");
     ensure!(
-        with_role(&ready, Role::Master).len() == masters && roles(&ready).len() == brokers,
+        with_role(&ready, ReplicaRole::Master).len() == masters && roles(&ready).len() == brokers,
         "{:?}",
         roles(&ready)
     );
@@ -103,18 +108,20 @@ async fn serve_and_roll(space: Space, mode: &str, masters: usize, brokers: usize
         .exchange_go("http://demo-namesrv:9876", "shared", 100)
         .await?;
 
-    let flow = clients.flow(JAVA[1], NAMESRV, "rolling", RATE).await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "rolling", RATE)
+        .await?;
     let before = space.pods("demo", "broker").await?;
-    let begun = space.ready("demo").await?;
-    let led = with_role(&begun, Role::Master);
+    let begun = space.wait_ready("demo").await?;
+    let led = with_role(&begun, ReplicaRole::Master);
     let tag = format!("{}-next", space.world.tag);
     space
         .patch("demo", &json!({"spec": {"image": {"tag": tag}}}))
         .await?;
     let order = replace_all(&space, "broker", &before).await?;
-    let ended = space.ready("demo").await?;
+    let ended = space.wait_ready("demo").await?;
     // A busy machine may elect a new leader at any time, which changes the right order.
-    let is_planned = elections(&ended) <= elections(&begun) + 1;
+    let is_planned = election_term(&ended) <= election_term(&begun) + 1;
     for group in led.iter().map(|pod| group_of(pod)).filter(|_| is_planned) {
         let last = order.iter().rfind(|pod| group_of(pod) == group);
         ensure!(
@@ -126,19 +133,19 @@ async fn serve_and_roll(space: Space, mode: &str, masters: usize, brokers: usize
     let report = flow.end().await?;
     space
         .world
-        .figures
+        .stats
         .add(mode, "new image, every pod restarted", report);
-    goes_on_within(GAP, &report)
+    check_send_gap(GAP, &report)
 }
 
 /// Prevents Kubernetes from creating new pods, with a quota. To the others this looks like a broken machine.
-pub(crate) async fn no_new_pods(space: &Space) -> Result<()> {
+pub(crate) async fn block_pod_creation(space: &TestNamespace) -> Result<()> {
     let quota: ResourceQuota = serde_json::from_value(
         json!({"metadata": {"name": "no-new-pods"}, "spec": {"hard": {"pods": "0"}}}),
     )?;
     let api = space.api::<ResourceQuota>();
     api.create(&PostParams::default(), &quota).await?;
-    until("the quota to be in force", async || {
+    wait_until("the quota to be in force", async || {
         let status = api.get("no-new-pods").await?.status.unwrap_or_default();
         ensure!(status.hard.is_some_and(|h| h.contains_key("pods")));
         Ok(())
@@ -146,7 +153,7 @@ pub(crate) async fn no_new_pods(space: &Space) -> Result<()> {
     .await
 }
 
-async fn new_pods_again(space: &Space, stateful_set: &str) -> Result<()> {
+async fn unblock_pod_creation(space: &TestNamespace, stateful_set: &str) -> Result<()> {
     space
         .api::<ResourceQuota>()
         .delete("no-new-pods", &DeleteParams::default())
@@ -159,20 +166,20 @@ async fn new_pods_again(space: &Space, stateful_set: &str) -> Result<()> {
 }
 
 /// Deletes the pod without giving it time to stop. Returns its uid.
-async fn kill_pod(space: &Space, pod: &str) -> Result<String> {
+async fn kill_pod(space: &TestNamespace, pod: &str) -> Result<String> {
     let now = DeleteParams {
         grace_period_seconds: Some(0),
         ..DeleteParams::default()
     };
     let old = space.get::<Pod>(pod).await?.uid();
     space.api::<Pod>().delete(pod, &now).await?;
-    gone(space, pod, old.clone()).await?;
+    wait_deleted(space, pod, old.clone()).await?;
     old.context("a pod without a uid")
 }
 
 /// Waits until the pod is gone, or until another one has its name if a uid is given.
-async fn gone(space: &Space, pod: &str, uid: Option<String>) -> Result<()> {
-    until(&format!("{pod} to be gone"), async || {
+async fn wait_deleted(space: &TestNamespace, pod: &str, uid: Option<String>) -> Result<()> {
+    wait_until(&format!("{pod} to be gone"), async || {
         match space.api::<Pod>().get_opt(pod).await? {
             Some(there) if uid.is_none() || there.uid() == uid => bail!("it is still there"),
             _ => Ok(()),
@@ -183,15 +190,17 @@ async fn gone(space: &Space, pod: &str, uid: Option<String>) -> Result<()> {
 
 /// A master's pod is lost and stays away. Consumers read its messages from the slave, and producers use the other
 /// group. When it is back, no acknowledged message is missing.
-pub(crate) async fn a_lost_master_is_read_from_its_slave(space: Space) -> Result<()> {
+pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "2m-2s-sync", json!({})))
         .await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", KEPT).await?;
-    let flow = clients.flow(JAVA[1], NAMESRV, "flowing", RATE).await?;
-    no_new_pods(&space).await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "flowing", RATE)
+        .await?;
+    block_pod_creation(&space).await?;
     kill_pod(&space, "demo-broker-0-0").await?;
     // A new consumer group finds every message, including those of the lost master.
     clients.consume(NAMESRV, "kept", KEPT).await?;
@@ -203,35 +212,35 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: Space) -> Result
             .is_none(),
         "the master should have been away all the time"
     );
-    new_pods_again(&space, "demo-broker-0").await?;
-    let back = space.ready("demo").await?;
+    unblock_pod_creation(&space, "demo-broker-0").await?;
+    let back = space.wait_ready("demo").await?;
     ensure!(
-        with_role(&back, Role::Master).len() == 2,
+        with_role(&back, ReplicaRole::Master).len() == 2,
         "{:?}",
         roles(&back)
     );
     clients.consume(NAMESRV, "kept", KEPT).await?;
     let report = flow.end().await?;
-    space.world.figures.add(
+    space.world.stats.add(
         "2m-2s-sync",
         "a master's pod killed and kept away while its slave was read",
         report,
     );
-    goes_on_within(GAP, &report)
+    check_send_gap(GAP, &report)
 }
 
 /// Runs `work`, and fails if two pods of a group restart at the same time. Pods with an ordinal of `replicas` or higher
 /// are being removed and do not count.
 async fn one_of_a_group_at_a_time<T>(
-    space: &Space,
+    space: &TestNamespace,
     replicas: &Cell<usize>,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let watch = async {
-        let mut restarting = Restarting::default();
+        let mut restarting = RestartTracker::default();
         loop {
             let mut away: BTreeMap<String, Vec<String>> = BTreeMap::new();
-            for name in restarting.look(&space.pods("demo", "broker").await?) {
+            for name in restarting.observe(&space.pods("demo", "broker").await?) {
                 let ordinal = name.rsplit('-').next().and_then(|n| n.parse().ok());
                 if ordinal.is_some_and(|n: usize| n < replicas.get()) {
                     let group = group_of(&name).to_owned();
@@ -241,7 +250,7 @@ async fn one_of_a_group_at_a_time<T>(
             if let Some(pods) = away.into_values().find(|pods| pods.len() > 1) {
                 return anyhow::Ok(pods);
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -252,14 +261,16 @@ async fn one_of_a_group_at_a_time<T>(
 
 /// While messages flow, a slave gets an empty volume on request and copies everything. Then the master is lost, and
 /// consumers find every message in that copy. The master's own volume is kept in spite of a request.
-pub(crate) async fn a_copy_is_made_anew_on_request(space: Space) -> Result<()> {
+pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Result<()> {
     const REBUILD: &str = "rocketcluster.io/rebuild";
     let manifest = cluster("demo", "2m-2s-sync", json!({"groups": 1}));
     space.apply(&manifest).await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", KEPT).await?;
-    let flow = clients.flow(JAVA[1], NAMESRV, "flowing", RATE).await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "flowing", RATE)
+        .await?;
     let claim = async |pod: &str| -> Result<Option<String>> {
         let name = format!("data-{pod}");
         let claim = space.get::<PersistentVolumeClaim>(&name).await?;
@@ -269,7 +280,7 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: Space) -> Result<()> {
     let before = (claim(master).await?, claim(slave).await?);
     let ask = format!("{REBUILD}=true");
     space.kubectl(&["annotate", "pod", master, &ask]).await?;
-    until("the request to be refused", async || {
+    wait_until("the request to be refused", async || {
         let told = condition(&space.get("demo").await?, "Degraded", "True")?;
         ensure!(told.contains("it is the master of broker-0"), "{told}");
         Ok(())
@@ -282,28 +293,30 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: Space) -> Result<()> {
 
     let old = space.get::<Pod>(slave).await?.uid().unwrap_or_default();
     space.kubectl(&["annotate", "pod", slave, &ask]).await?;
-    space.replaced(slave, &old).await?;
-    space.ready("demo").await?;
+    space.wait_replaced(slave, &old).await?;
+    space.wait_ready("demo").await?;
     let after = (claim(master).await?, claim(slave).await?);
     ensure!(
         before.0 == after.0 && before.1 != after.1,
         "the claims {before:?} became {after:?}"
     );
     flow.end().await?;
-    no_new_pods(&space).await?;
+    block_pod_creation(&space).await?;
     kill_pod(&space, master).await?;
     clients.consume(NAMESRV, "kept", KEPT).await.map(drop)
 }
 
 /// Changes from one broker to four with two copies of every message, then to more copies and back, without an
 /// interruption.
-pub(crate) async fn modes_change_in_place_while_messages_flow(space: Space) -> Result<()> {
+pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let flow = clients.flow(JAVA[1], NAMESRV, "changing", RATE).await?;
+    space.wait_ready("demo").await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "changing", RATE)
+        .await?;
     let replicas = Cell::new(1);
     one_of_a_group_at_a_time(&space, &replicas, async {
         for (mode, copies, brokers) in [
@@ -322,7 +335,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: Space) -> R
                 .await?;
             let what = format!("{mode} with {copies} in a group");
             // The cluster is Ready all the time, so this waits until it has exactly the requested pods.
-            until(&what, async || {
+            wait_until(&what, async || {
                 let now = space.get::<RocketCluster>("demo").await?;
                 condition(&now, "Ready", "True")?;
                 let told = now.status.as_ref().and_then(|s| s.ready_brokers.clone());
@@ -332,7 +345,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: Space) -> R
                 );
                 let modes = outdated(&now);
                 ensure!(modes.is_empty(), "not as asked: {modes:?}");
-                let masters = with_role(&now, Role::Master);
+                let masters = with_role(&now, ReplicaRole::Master);
                 ensure!(masters.len() == 2, "masters: {masters:?}");
                 Ok(())
             })
@@ -342,7 +355,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: Space) -> R
     })
     .await?;
     let report = flow.end().await?;
-    space.world.figures.add(
+    space.world.stats.add(
         "single → multi → async → sync → multi",
         "the mode changed in place, slaves 0 → 1 → 2 → 1 → 0",
         report,
@@ -350,7 +363,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: Space) -> R
     Ok(())
 }
 
-pub(crate) fn needs_three_nodes(world: &World) -> Option<String> {
+pub(crate) fn needs_three_nodes(world: &TestEnvironment) -> Option<String> {
     if let Some(reason) = needs_our_nodes(world) {
         return Some(reason);
     }
@@ -358,7 +371,7 @@ pub(crate) fn needs_three_nodes(world: &World) -> Option<String> {
         .then(|| "a group of three loses its majority with a node of two: NODES=3".to_owned())
 }
 
-async fn scale_operator(space: &Space, replicas: i32) -> Result<()> {
+async fn scale_operator(space: &TestNamespace, replicas: i32) -> Result<()> {
     let api = Api::<Deployment>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
     let labels = ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator");
     for deployment in api.list(&labels).await? {
@@ -371,7 +384,7 @@ async fn scale_operator(space: &Space, replicas: i32) -> Result<()> {
         .await?;
     }
     let pods = Api::<Pod>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
-    until(&format!("{replicas} operators"), async || {
+    wait_until(&format!("{replicas} operators"), async || {
         let there = pods.list(&labels).await?.items;
         let ready = there.iter().filter(|pod| is_ready(pod)).count();
         ensure!(
@@ -386,10 +399,10 @@ async fn scale_operator(space: &Space, replicas: i32) -> Result<()> {
 
 /// The pod that the name servers list as master. The name servers are asked directly, because without an operator the
 /// status is not updated.
-async fn registered_leader(space: &Space) -> Result<String> {
+async fn registered_leader(space: &TestNamespace) -> Result<String> {
     let name_servers = space.pods("demo", "namesrv").await?;
     let client = RemotingClient::new(ClientConfig::default());
-    let admin = Admin::new(client, "").with_timeout(Duration::from_secs(2));
+    let admin = AdminClient::new(client, "").with_timeout(Duration::from_secs(2));
     for pod in name_servers.values() {
         let Some(ip) = pod.status.as_ref().and_then(|s| s.pod_ip.as_ref()) else {
             continue;
@@ -413,8 +426,8 @@ async fn registered_leader(space: &Space) -> Result<String> {
     bail!("no name server lists a master")
 }
 
-async fn another_leads(space: &Space, old: &str) -> Result<String> {
-    until("another leader", async || {
+async fn wait_for_new_leader(space: &TestNamespace, old: &str) -> Result<String> {
+    wait_until("another leader", async || {
         let leader = registered_leader(space).await?;
         ensure!(leader != old, "{old} is still listed");
         Ok(leader)
@@ -423,8 +436,8 @@ async fn another_leads(space: &Space, old: &str) -> Result<String> {
 }
 
 /// Waits until the pods of all brokers are ready, without using the operator's status.
-async fn all_ready(space: &Space, count: usize) -> Result<()> {
-    until("all brokers to be ready", async || {
+async fn all_ready(space: &TestNamespace, count: usize) -> Result<()> {
+    wait_until("all brokers to be ready", async || {
         let pods = space.pods("demo", "broker").await?;
         let ready = pods.values().filter(|pod| is_ready(pod)).count();
         ensure!(ready == count, "{ready} of {count}");
@@ -434,10 +447,12 @@ async fn all_ready(space: &Space, count: usize) -> Result<()> {
 }
 
 /// The leader's machine loses its power while no operator runs. The group elects another leader by itself.
-pub(crate) async fn an_elected_group_outlives_its_leaders_machine(space: Space) -> Result<()> {
+pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
+    space: TestNamespace,
+) -> Result<()> {
     let apart = json!({"pod": {"antiAffinity": "Required"}});
     space.apply(&cluster("demo", "dledger", apart)).await?;
-    let ready = space.ready("demo").await?;
+    let ready = space.wait_ready("demo").await?;
     let leader = leader_of(&ready)?;
     let pods = space.pods("demo", "broker").await?;
     let nodes: BTreeSet<String> = pods.values().map(node_of).collect();
@@ -449,7 +464,7 @@ pub(crate) async fn an_elected_group_outlives_its_leaders_machine(space: Space) 
     let safe = nodes.iter().find(|node| **node != victim);
     let clients = space.clients(safe.map(String::as_str)).await?;
     let (flow, away) = tokio::join!(
-        clients.flow(JAVA[1], NAMESRV, "power", RATE),
+        clients.start_traffic(JAVA[1], NAMESRV, "power", RATE),
         scale_operator(&space, 0)
     );
     let result = match flow.and_then(|flow| away.map(|()| flow)) {
@@ -459,10 +474,15 @@ pub(crate) async fn an_elected_group_outlives_its_leaders_machine(space: Space) 
     // The operator is started again even after a failure, because other scenarios need it.
     scale_operator(&space, 1).await?;
     result?;
-    space.ready("demo").await.map(drop)
+    space.wait_ready("demo").await.map(drop)
 }
 
-async fn lose_machine(space: &Space, mut flow: Flow, leader: &str, node: &str) -> Result<()> {
+async fn lose_machine(
+    space: &TestNamespace,
+    mut flow: RunningTraffic,
+    leader: &str,
+    node: &str,
+) -> Result<()> {
     let world = &space.world;
     let number = node.strip_prefix("node").with_context(|| node.to_owned())?;
     let lives_of = |pod: &Pod| (pod.uid(), restarts(pod));
@@ -470,7 +490,7 @@ async fn lose_machine(space: &Space, mut flow: Flow, leader: &str, node: &str) -
     flow.phase().await?;
     world.script("node-down.sh", &[number, "kill"]).await?;
     let goes_on = async {
-        another_leads(space, leader).await?;
+        wait_for_new_leader(space, leader).await?;
         flow.phase().await
     };
     let report = goes_on.await;
@@ -479,7 +499,7 @@ async fn lose_machine(space: &Space, mut flow: Flow, leader: &str, node: &str) -
     let report = report?;
     wait_for_node(world, node).await?;
     // The pod's status is outdated until its containers have been restarted.
-    until("the member to be back", async || {
+    wait_until("the member to be back", async || {
         let pod = space.get::<Pod>(leader).await?;
         ensure!(lives_of(&pod) != before, "it has not been restarted yet");
         Ok(())
@@ -487,8 +507,8 @@ async fn lose_machine(space: &Space, mut flow: Flow, leader: &str, node: &str) -
     .await?;
     all_ready(space, 3).await?;
     let report = report.and(flow.end().await?);
-    goes_on_within(POWER_GAP, &report)?;
-    world.figures.add(
+    check_send_gap(POWER_GAP, &report)?;
+    world.stats.add(
         "dledger",
         "power cut of the leader's node, no operator",
         report,
@@ -498,7 +518,7 @@ async fn lose_machine(space: &Space, mut flow: Flow, leader: &str, node: &str) -
 
 /// Checks the longest gap in sends. On a slow machine the limit is the time that the client needed to start, if that is
 /// longer.
-pub(crate) fn goes_on_within(limit: u64, report: &Report) -> Result<()> {
+pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
     ensure!(
         report.longest_gap_ms < limit.max(report.start_ms),
         "sending stood still: {report:?}"
@@ -508,7 +528,7 @@ pub(crate) fn goes_on_within(limit: u64, report: &Report) -> Result<()> {
 
 /// The pod of the only leader.
 fn leader_of(cluster: &RocketCluster) -> Result<String> {
-    let mut leaders = with_role(cluster, Role::Master).into_iter();
+    let mut leaders = with_role(cluster, ReplicaRole::Master).into_iter();
     match (leaders.next(), leaders.next()) {
         (Some(leader), None) => Ok(leader),
         (first, second) => bail!("{first:?} and {second:?} lead"),
@@ -525,9 +545,9 @@ fn term_of(cluster: &RocketCluster) -> Result<i64> {
 }
 
 /// Waits until the group has this many members, all caught up and with current settings.
-async fn whole_group(space: &Space, members: usize) -> Result<RocketCluster> {
+async fn wait_for_full_group(space: &TestNamespace, members: usize) -> Result<RocketCluster> {
     let all = format!("{members}/{members}");
-    until(&format!("a group of {members}"), async || {
+    wait_until(&format!("a group of {members}"), async || {
         let now = space.get::<RocketCluster>("demo").await?;
         condition(&now, "Ready", "True")?;
         condition(&now, "Progressing", "False")?;
@@ -544,12 +564,14 @@ async fn whole_group(space: &Space, members: usize) -> Result<RocketCluster> {
 
 /// While messages are sent, a group grows from three members to five and shrinks again, keeps its majority when nodes
 /// are drained, replaces a lost volume, and survives the loss of its leader's pod.
-pub(crate) async fn an_elected_group_changes_its_members(space: Space) -> Result<()> {
+pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -> Result<()> {
     space.apply(&cluster("demo", "dledger", json!({}))).await?;
     let clients = space.clients(None).await?;
-    whole_group(&space, 3).await?;
-    let first = lives(&space.pods("demo", "broker").await?);
-    let mut flow = clients.flow(JAVA[1], NAMESRV, "members", RATE).await?;
+    wait_for_full_group(&space, 3).await?;
+    let first = pod_incarnations(&space.pods("demo", "broker").await?);
+    let mut flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "members", RATE)
+        .await?;
     let mut rows = Vec::new();
 
     for (size, what) in [
@@ -558,21 +580,21 @@ pub(crate) async fn an_elected_group_changes_its_members(space: Space) -> Result
     ] {
         let broker = json!({"broker": {"replicasPerGroup": size}});
         space.patch("demo", &json!({"spec": broker})).await?;
-        whole_group(&space, size).await?;
+        wait_for_full_group(&space, size).await?;
         rows.push((what, flow.phase().await?));
     }
-    let mut now = lives(&space.pods("demo", "broker").await?);
+    let mut now = pod_incarnations(&space.pods("demo", "broker").await?);
     now.retain(|pod, _| first.contains_key(pod)); // others may be on their way out
     ensure!(now == first, "restarted: {first:?} became {now:?}");
-    tells_its_leader(&space).await?;
+    check_leader_status(&space).await?;
 
     keeps_its_majority_when_drained(&space).await?;
     rows.push(("a member's pod evicted and kept away", flow.phase().await?));
 
-    let group = whole_group(&space, 3).await?;
-    let follower = with_role(&group, Role::Slave).pop_first();
+    let group = wait_for_full_group(&space, 3).await?;
+    let follower = with_role(&group, ReplicaRole::Slave).pop_first();
     lose_volume(&space, &follower.context("nobody follows")?).await?;
-    let group = whole_group(&space, 3).await?;
+    let group = wait_for_full_group(&space, 3).await?;
     rows.push((
         "a member's pod and volume lost, replaced by an empty one",
         flow.phase().await?,
@@ -581,29 +603,29 @@ pub(crate) async fn an_elected_group_changes_its_members(space: Space) -> Result
     let leader = leader_of(&group)?;
     let killed = kill_pod(&space, &leader).await?;
     // The killed member may be back early enough to be elected again.
-    until("another election", async || {
+    wait_until("another election", async || {
         let now = space.get::<RocketCluster>("demo").await?;
         ensure!(term_of(&now)? > term_of(&group)?, "{:?}", now.status);
         leader_of(&now)
     })
     .await?;
     let elected = flow.phase().await?;
-    space.replaced(&leader, &killed).await?;
-    whole_group(&space, 3).await?;
+    space.wait_replaced(&leader, &killed).await?;
+    wait_for_full_group(&space, 3).await?;
 
     // The longest gap of both phases counts, because the return of the pod may also cause one.
     let what = "the leader's pod deleted with no time to stop";
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
-        goes_on_within(GAP, &report)?;
-        space.world.figures.add("dledger", what, report);
+        check_send_gap(GAP, &report)?;
+        space.world.stats.add("dledger", what, report);
     }
     Ok(())
 }
 
 /// Checks the parts of a dledger group's status that docs/modes.md describes.
-async fn tells_its_leader(space: &Space) -> Result<()> {
-    let group = whole_group(space, 3).await?;
+async fn check_leader_status(space: &TestNamespace) -> Result<()> {
+    let group = wait_for_full_group(space, 3).await?;
     let (leader, term) = (leader_of(&group)?, term_of(&group)?);
     let status = group.status.context("no status")?;
     let told = status.broker_groups.first().context("no group is told")?;
@@ -646,7 +668,7 @@ async fn tells_its_leader(space: &Space) -> Result<()> {
 }
 
 /// Evicts a pod once. `kubectl drain` and the client library would repeat a refused eviction.
-async fn evict(space: &Space, pod: &str) -> Result<()> {
+async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
     let eviction = json!({
         "apiVersion": "policy/v1", "kind": "Eviction",
         "metadata": {"name": pod, "namespace": space.name},
@@ -661,38 +683,38 @@ async fn evict(space: &Space, pod: &str) -> Result<()> {
 
 /// One member is evicted and cannot come back. Then the PodDisruptionBudget refuses the next eviction, and the operator
 /// reports the numbers.
-async fn keeps_its_majority_when_drained(space: &Space) -> Result<()> {
+async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
     let group = space.get::<RocketCluster>("demo").await?;
-    let mut followers = with_role(&group, Role::Slave).into_iter();
+    let mut followers = with_role(&group, ReplicaRole::Slave).into_iter();
     let (Some(first), Some(second)) = (followers.next(), followers.next()) else {
         bail!("two should follow: {:?}", roles(&group));
     };
-    no_new_pods(space).await?;
+    block_pod_creation(space).await?;
     evict(space, &first).await?;
-    gone(space, &first, None).await?;
+    wait_deleted(space, &first, None).await?;
     match evict(space, &second).await {
         Ok(()) => bail!("{second} was evicted while {first} was away"),
-        Err(e) => says(&e, "violate the pod's disruption budget")?,
+        Err(e) => expect_error_contains(&e, "violate the pod's disruption budget")?,
     }
     let expected = "2 of the 3 members of broker-0 are up and caught up, and 2 are needed: none may be stopped or drained until another is back";
-    until("the numbers to be told", async || {
+    wait_until("the numbers to be told", async || {
         let message = condition(&space.get("demo").await?, "Degraded", "True")?;
         ensure!(message.contains(expected), "{message}");
         Ok(())
     })
     .await?;
-    new_pods_again(space, "demo-broker-0").await
+    unblock_pod_creation(space, "demo-broker-0").await
 }
 
 /// Deletes the pod and its volume. Kubernetes creates an empty volume with the same name.
-async fn lose_volume(space: &Space, pod: &str) -> Result<()> {
+async fn lose_volume(space: &TestNamespace, pod: &str) -> Result<()> {
     let claims = space.api::<PersistentVolumeClaim>();
     let claim = format!("data-{pod}");
     let old = claims.get(&claim).await?.uid();
     claims.delete(&claim, &DeleteParams::default()).await?;
     let killed = kill_pod(space, pod).await?;
     // Before that, the status may be outdated.
-    space.replaced(pod, &killed).await?;
+    space.wait_replaced(pod, &killed).await?;
     let now = claims.get(&claim).await?.uid();
     ensure!(now != old, "the volume is still the old one");
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use operator_core::api::RocketCluster;
@@ -11,12 +11,12 @@ use remoting::{ClientConfig, RemotingClient};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{Space, condition, lives, until};
+use crate::kubernetes::{TestNamespace, condition, pod_incarnations, wait_until};
+use crate::maintenance::writable;
 use crate::scenarios::{NAMESRV, RATE, cluster};
-use crate::upkeep::writable;
 
-async fn takes(space: &Space, topic: &str, expected: &[&str]) -> Result<()> {
-    until(&format!("{expected:?} to take {topic}"), async || {
+async fn takes(space: &TestNamespace, topic: &str, expected: &[&str]) -> Result<()> {
+    wait_until(&format!("{expected:?} to take {topic}"), async || {
         let now = writable(space, topic).await?;
         ensure!(now.iter().eq(expected), "{now:?} take messages");
         Ok(())
@@ -25,12 +25,18 @@ async fn takes(space: &Space, topic: &str, expected: &[&str]) -> Result<()> {
 }
 
 /// Creates a topic on this broker only, and a consumer group that has read nothing of another topic there.
-async fn create(space: &Space, pod: &str, topic: &str, group: &str, unread: &str) -> Result<()> {
+async fn create(
+    space: &TestNamespace,
+    pod: &str,
+    topic: &str,
+    group: &str,
+    unread: &str,
+) -> Result<()> {
     let pods = space.pods("demo", "broker").await?;
     let ip = pods[pod].status.as_ref().and_then(|s| s.pod_ip.clone());
     let broker = format!("{}:10911", ip.context("no address")?);
     let client = RemotingClient::new(ClientConfig::default());
-    let admin = Admin::new(client, "").with_timeout(Duration::from_secs(5));
+    let admin = AdminClient::new(client, "").with_timeout(Duration::from_secs(5));
     let topic = TopicConfig {
         topic_name: topic.to_owned(),
         ..TopicConfig::default()
@@ -46,14 +52,16 @@ async fn create(space: &Space, pod: &str, topic: &str, group: &str, unread: &str
 /// A second group helps at once: it has the topics of the first one before it takes messages. Then it is removed, with a
 /// topic that only it has, and with consumers that do not come back. No message is lost, and no broker that stays is
 /// touched.
-pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: Space) -> Result<()> {
+pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({"groups": 1})))
         .await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let before = lives(&space.pods("demo", "broker").await?);
-    let flow = clients.flow(JAVA[1], NAMESRV, "growing", RATE).await?;
+    space.wait_ready("demo").await?;
+    let before = pod_incarnations(&space.pods("demo", "broker").await?);
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "growing", RATE)
+        .await?;
     let scale = async |groups: &str| {
         let replicas = format!("--replicas={groups}");
         space
@@ -62,7 +70,7 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: Space) -> 
     };
     scale("2").await?;
     takes(&space, "growing", &["broker-0", "broker-1"]).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
 
     let broker = "demo-broker-1-0";
     create(&space, broker, "only-there", "reports", "growing").await?;
@@ -70,7 +78,7 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: Space) -> 
     scale("1").await?;
     takes(&space, "growing", &["broker-0"]).await?;
     takes(&space, "only-there", &["broker-0"]).await?;
-    until("the group that is offline to be named", async || {
+    wait_until("the group that is offline to be named", async || {
         let message = condition(&space.get("demo").await?, "Degraded", "True")?;
         let named = message.contains("consumer group reports is offline and has ");
         ensure!(named, "{message}");
@@ -83,7 +91,7 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: Space) -> 
     );
     let ignored = json!({"spec": {"broker": {"scaleIn": {"ignoredConsumerGroups": ["reports"]}}}});
     space.patch("demo", &ignored).await?;
-    until("the group to be removed", async || {
+    wait_until("the group to be removed", async || {
         let cluster: RocketCluster = space.get("demo").await?;
         let pods = space.pods("demo", "broker").await?;
         let status = cluster.status.as_ref().context("no status")?;
@@ -98,9 +106,9 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: Space) -> 
     let report = flow.end().await?;
     space
         .world
-        .figures
+        .stats
         .add("multi-master", "a group added and removed", report);
-    let after = lives(&space.pods("demo", "broker").await?);
+    let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(before == after, "{before:?} became {after:?}");
 
     // The group comes back with its volume and gets what was created meanwhile.

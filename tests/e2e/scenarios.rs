@@ -15,7 +15,7 @@ use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
 use operator_core::api::RocketCluster;
 use serde_json::{Value, json};
 
-use crate::SCENARIO_LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use crate::access::{clients_outside_and_inside_at_once, volumes_grow_under_load};
 use crate::backup::{
     a_new_cluster_begins_with_the_backup_of_another,
@@ -24,24 +24,25 @@ use crate::backup::{
 use crate::clients::JAVA;
 use crate::console::a_console_comes_shows_the_cluster_and_goes;
 use crate::kubernetes::{
-    Kind, OPERATOR_NAMESPACE, Restarting, Space, World, condition, is_ready, lives, run, until,
+    NamespacedResource, OPERATOR_NAMESPACE, RestartTracker, TestEnvironment, TestNamespace,
+    condition, is_ready, pod_incarnations, run, wait_until,
 };
-use crate::replicated::{
-    POWER_GAP, a_copy_is_made_anew_on_request, a_lost_master_is_read_from_its_slave,
-    an_elected_group_changes_its_members, an_elected_group_outlives_its_leaders_machine,
-    an_elected_group_serves_and_rolls, goes_on_within, masters_with_async_slaves_serve_and_roll,
-    masters_with_sync_slaves_serve_and_roll, modes_change_in_place_while_messages_flow,
-    needs_three_nodes, no_new_pods,
-};
-use crate::scaling::a_group_comes_and_goes_while_messages_flow;
-use crate::security::users_sign_in_and_others_are_refused;
-use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
-use crate::upkeep::{
+use crate::maintenance::{
     a_broker_is_fenced_and_a_cluster_hibernates, a_drain_during_a_roll,
     a_hanging_master_is_not_restarted_before_its_slave,
     a_new_operator_updates_one_cluster_after_the_other, an_orphaned_cluster_is_adopted,
     the_chart_is_upgraded_scaled_and_removed,
 };
+use crate::replicated::{
+    POWER_GAP, a_copy_is_made_anew_on_request, a_lost_master_is_read_from_its_slave,
+    an_elected_group_changes_its_members, an_elected_group_outlives_its_leaders_machine,
+    an_elected_group_serves_and_rolls, block_pod_creation, check_send_gap,
+    masters_with_async_slaves_serve_and_roll, masters_with_sync_slaves_serve_and_roll,
+    modes_change_in_place_while_messages_flow, needs_three_nodes,
+};
+use crate::scaling::a_group_comes_and_goes_while_messages_flow;
+use crate::security::users_sign_in_and_others_are_refused;
+use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
 /// The address for applications in the same namespace.
 pub(crate) const NAMESRV: &str = "demo-namesrv:9876";
@@ -51,11 +52,11 @@ pub(crate) const RATE: u32 = 50;
 /// One scenario.
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    pub(crate) play: fn(Space) -> LocalBoxFuture<'static, Result<()>>,
+    pub(crate) play: fn(TestNamespace) -> LocalBoxFuture<'static, Result<()>>,
     /// The scenario disturbs others, so it runs alone.
     pub(crate) alone: bool,
     /// Why the scenario cannot run on this cluster, if so.
-    pub(crate) unless: fn(&World) -> Option<String>,
+    pub(crate) unless: fn(&TestEnvironment) -> Option<String>,
 }
 
 macro_rules! scenarios {
@@ -142,7 +143,7 @@ fn merge(into: &mut Value, defaults: &Value) {
 
 /// The API server accepts every manifest of this repository with strict checks: no unknown field, no wrong type, all
 /// CEL rules and admission.
-async fn manifests_are_strictly_valid(space: Space) -> Result<()> {
+async fn manifests_are_strictly_valid(space: TestNamespace) -> Result<()> {
     for folder in ["crds/", "deploy/", "examples/"] {
         let mut kubectl = space.world.command("kubectl");
         run(
@@ -162,7 +163,7 @@ async fn manifests_are_strictly_valid(space: Space) -> Result<()> {
     Ok(())
 }
 
-async fn chart_installs_the_operator(space: Space) -> Result<()> {
+async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
     let api = Api::<Deployment>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
     let list = api
         .list(&ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator"))
@@ -181,7 +182,7 @@ async fn chart_installs_the_operator(space: Space) -> Result<()> {
     Ok(())
 }
 
-async fn bad_clusters_are_refused(space: Space) -> Result<()> {
+async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     let long = "a".repeat(42);
     const ODD: &str = "a dledger group elects by majority: replicasPerGroup must be odd, 3 or more";
     let elected = |replicas: i32| cluster("x", "dledger", json!({"replicasPerGroup": replicas}));
@@ -229,7 +230,7 @@ async fn bad_clusters_are_refused(space: Space) -> Result<()> {
         ),
     ];
     for (manifest, sentence) in &bad {
-        space.refused(manifest, sentence).await?;
+        space.expect_rejected(manifest, sentence).await?;
     }
     // Changes that would lose something. The cluster is paused, so that nothing is started for this test.
     for mut good in [
@@ -262,7 +263,7 @@ async fn bad_clusters_are_refused(space: Space) -> Result<()> {
     ] {
         match space.patch(name, &json!({"spec": change})).await {
             Ok(_) => bail!("accepted, instead of refused with \"{sentence}\": {change}"),
-            Err(e) => crate::kubernetes::says(&e, sentence)?,
+            Err(e) => crate::kubernetes::expect_error_contains(&e, sentence)?,
         }
     }
     Ok(())
@@ -270,8 +271,8 @@ async fn bad_clusters_are_refused(space: Space) -> Result<()> {
 
 /// Uses `examples/single-master.yaml` like a user. It also has empty fields, as templates print them, an autoscaler
 /// that reads the default number of groups, and a quota that prevents all pods.
-async fn empty_fields_scale_and_quota(space: Space) -> Result<()> {
-    no_new_pods(&space).await?;
+async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
+    block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
         let path = format!(
             "/apis/rocketcluster.io/v1alpha1/namespaces/{}/rocketclusters/{name}/scale",
@@ -303,14 +304,14 @@ async fn empty_fields_scale_and_quota(space: Space) -> Result<()> {
     }
     for (mode, groups) in modes {
         let name = format!("m-{mode}");
-        until(&format!("the groups of {mode}"), async || {
+        wait_until(&format!("the groups of {mode}"), async || {
             let read = scale(&name).await?;
             ensure!(read["spec"]["replicas"] == groups, "{read}");
             ensure!(read["status"]["replicas"] == groups, "{read}");
             Ok(())
         })
         .await?;
-        until("the quota to be told", async || {
+        wait_until("the quota to be told", async || {
             let message = condition(&space.get(&name).await?, "Degraded", "True")?;
             ensure!(message.contains("exceeded quota: no-new-pods"), "{message}");
             Ok(())
@@ -327,12 +328,12 @@ async fn empty_fields_scale_and_quota(space: Space) -> Result<()> {
     Ok(())
 }
 
-async fn single_master_serves_stock_clients(space: Space) -> Result<()> {
+async fn single_master_serves_stock_clients(space: TestNamespace) -> Result<()> {
     space
         .kubectl(&["apply", "-f", "examples/single-master.yaml"])
         .await?;
     let clients = space.clients(None).await?;
-    let wait = format!("--timeout={}s", SCENARIO_LIMIT.as_secs());
+    let wait = format!("--timeout={}s", SCENARIO_TIMEOUT.as_secs());
     space
         .kubectl(&["wait", "--for=condition=Ready", "rocketcluster/demo", &wait])
         .await?;
@@ -394,12 +395,12 @@ async fn single_master_serves_stock_clients(space: Space) -> Result<()> {
     Ok(())
 }
 
-async fn multi_master_serves_stock_clients(space: Space) -> Result<()> {
+async fn multi_master_serves_stock_clients(space: TestNamespace) -> Result<()> {
     space
         .kubectl(&["apply", "-f", "examples/multi-master.yaml"])
         .await?;
     let clients = space.clients(None).await?;
-    let cluster = space.ready("demo").await?;
+    let cluster = space.wait_ready("demo").await?;
     let status = cluster.status.context("no status")?;
     ensure!(
         status.ready_brokers.as_deref() == Some("2/2")
@@ -417,13 +418,13 @@ async fn multi_master_serves_stock_clients(space: Space) -> Result<()> {
         .map(drop)
 }
 
-async fn deleted_broker_pod_comes_back_as_it_was(space: Space) -> Result<()> {
+async fn deleted_broker_pod_comes_back_as_it_was(space: TestNamespace) -> Result<()> {
     const COUNT: u32 = 300;
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", COUNT).await?;
     let pod = space.get::<Pod>("demo-broker-0-0").await?;
     let facts = async || -> Result<(Option<String>, Option<String>, Option<String>)> {
@@ -452,9 +453,9 @@ async fn deleted_broker_pod_comes_back_as_it_was(space: Space) -> Result<()> {
         .delete("demo-broker-0-0", &DeleteParams::default())
         .await?;
     space
-        .replaced("demo-broker-0-0", &pod.uid().unwrap_or_default())
+        .wait_replaced("demo-broker-0-0", &pod.uid().unwrap_or_default())
         .await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     let after = facts().await?;
     ensure!(
         before == after,
@@ -468,15 +469,17 @@ async fn deleted_broker_pod_comes_back_as_it_was(space: Space) -> Result<()> {
         .map(drop)
 }
 
-async fn name_servers_scale_without_a_broker_restart(space: Space) -> Result<()> {
+async fn name_servers_scale_without_a_broker_restart(space: TestNamespace) -> Result<()> {
     let mut manifest = cluster("demo", "multi-master", json!({}));
     merge(&mut manifest["spec"]["nameServer"], &json!({"replicas": 1}));
     space.apply(&manifest).await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let before = lives(&space.pods("demo", "broker").await?);
+    space.wait_ready("demo").await?;
+    let before = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(before.len() == 2, "{before:?}");
-    let flow = clients.flow(JAVA[1], NAMESRV, "scaling", RATE).await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "scaling", RATE)
+        .await?;
     for replicas in [3, 2] {
         space
             .patch(
@@ -484,13 +487,13 @@ async fn name_servers_scale_without_a_broker_restart(space: Space) -> Result<()>
                 &json!({"spec": {"nameServer": {"replicas": replicas}}}),
             )
             .await?;
-        let cluster = space.ready("demo").await?;
+        let cluster = space.wait_ready("demo").await?;
         let told = cluster.status.and_then(|s| s.ready_name_servers);
         ensure!(
             told.as_deref() == Some(&format!("{replicas}/{replicas}")),
             "{told:?}"
         );
-        until("the surplus name servers to go", async || {
+        wait_until("the surplus name servers to go", async || {
             let pods = space.pods("demo", "namesrv").await?;
             ensure!(pods.len() == replicas, "{:?}", pods.keys());
             Ok(())
@@ -501,7 +504,7 @@ async fn name_servers_scale_without_a_broker_restart(space: Space) -> Result<()>
             .exchange_go("http://demo-namesrv:9876", &format!("with-{replicas}"), 20)
             .await?;
     }
-    let after = lives(&space.pods("demo", "broker").await?);
+    let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(
         before == after,
         "a broker restarted: {before:?} became {after:?}"
@@ -514,12 +517,12 @@ async fn name_servers_scale_without_a_broker_restart(space: Space) -> Result<()>
     Ok(())
 }
 
-async fn drift_is_put_back(space: Space) -> Result<()> {
+async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
-    space.ready("demo").await?;
-    let before = lives(&space.pods("demo", "broker").await?);
+    space.wait_ready("demo").await?;
+    let before = pod_incarnations(&space.pods("demo", "broker").await?);
 
     let hand = PatchParams::apply("somebody").force();
     let config = space.get::<ConfigMap>("demo-broker-0").await?.data;
@@ -562,7 +565,7 @@ async fn drift_is_put_back(space: Space) -> Result<()> {
         )
         .await?;
 
-    until("everything to be put back", async || {
+    wait_until("everything to be put back", async || {
         let set = serde_json::to_value(space.get::<StatefulSet>("demo-broker-0").await?)?;
         let container = &set["spec"]["template"]["spec"]["containers"][0];
         ensure!(
@@ -587,8 +590,8 @@ async fn drift_is_put_back(space: Space) -> Result<()> {
         space.get::<Service>("demo-broker-0").await.map(drop)
     })
     .await?;
-    space.ready("demo").await?;
-    let after = lives(&space.pods("demo", "broker").await?);
+    space.wait_ready("demo").await?;
+    let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(
         before == after,
         "a broker was rolled for a file it never ran with: {before:?} became {after:?}"
@@ -597,7 +600,7 @@ async fn drift_is_put_back(space: Space) -> Result<()> {
 }
 
 /// A planned restart is no reason for a warning. The operator also writes one when a cluster stops being Ready.
-pub(crate) async fn no_warnings(space: &Space) -> Result<()> {
+pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     let about = ListParams::default().fields("involvedObject.kind=RocketCluster,type=Warning");
     let warnings = space.api::<Event>().list(&about).await?.items;
     let warnings: Vec<_> = warnings
@@ -611,18 +614,18 @@ pub(crate) async fn no_warnings(space: &Space) -> Result<()> {
 /// Watches the pods of a component until all are replaced and ready. Fails if two are missing at the same time. Returns
 /// the order of the restarts.
 pub(crate) async fn replace_all(
-    space: &Space,
+    space: &TestNamespace,
     component: &str,
     before: &BTreeMap<String, Pod>,
 ) -> Result<Vec<String>> {
-    let mut restarting = Restarting::default();
+    let mut restarting = RestartTracker::default();
     let mut at_once: Vec<String> = Vec::new();
     let mut order: Vec<String> = Vec::new();
-    until(
+    wait_until(
         &format!("every {component} pod to be replaced"),
         async || {
             let now = space.pods("demo", component).await?;
-            let away = restarting.look(&now);
+            let away = restarting.observe(&now);
             if away.len() > at_once.len() {
                 at_once = away;
             }
@@ -645,12 +648,12 @@ pub(crate) async fn replace_all(
     Ok(order)
 }
 
-async fn a_changed_key_rolls_the_brokers_one_by_one(space: Space) -> Result<()> {
+async fn a_changed_key_rolls_the_brokers_one_by_one(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({})))
         .await?;
     let clients = space.clients(None).await?;
-    let ready = space.ready("demo").await?;
+    let ready = space.wait_ready("demo").await?;
     let hashes = |cluster: &RocketCluster| -> Vec<Option<String>> {
         cluster
             .status
@@ -660,9 +663,11 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: Space) -> Result<()> 
             .collect()
     };
     let old_hashes = hashes(&ready);
-    let flow = clients.flow(JAVA[0], NAMESRV, "rolling", RATE).await?;
+    let flow = clients
+        .start_traffic(JAVA[0], NAMESRV, "rolling", RATE)
+        .await?;
     let brokers = space.pods("demo", "broker").await?;
-    let name_servers = lives(&space.pods("demo", "namesrv").await?);
+    let name_servers = pod_incarnations(&space.pods("demo", "namesrv").await?);
     space
         .patch(
             "demo",
@@ -670,7 +675,7 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: Space) -> Result<()> 
         )
         .await?;
     replace_all(&space, "broker", &brokers).await?;
-    let cluster = space.ready("demo").await?;
+    let cluster = space.wait_ready("demo").await?;
     let new_hashes = hashes(&cluster);
     ensure!(
         new_hashes.iter().all(Option::is_some)
@@ -678,20 +683,22 @@ async fn a_changed_key_rolls_the_brokers_one_by_one(space: Space) -> Result<()> 
         "{old_hashes:?} became {new_hashes:?}"
     );
     ensure!(
-        lives(&space.pods("demo", "namesrv").await?) == name_servers,
+        pod_incarnations(&space.pods("demo", "namesrv").await?) == name_servers,
         "name servers were touched"
     );
     flow.end().await.map(drop)
 }
 
 /// The same program with another image tag, while messages are sent.
-async fn a_new_image_rolls_everything_one_by_one(space: Space) -> Result<()> {
+async fn a_new_image_rolls_everything_one_by_one(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({})))
         .await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    let flow = clients.flow(JAVA[1], NAMESRV, "rolling", RATE).await?;
+    space.wait_ready("demo").await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "rolling", RATE)
+        .await?;
     let brokers = space.pods("demo", "broker").await?;
     let name_servers = space.pods("demo", "namesrv").await?;
     let tag = format!("{}-next", space.world.tag);
@@ -703,7 +710,7 @@ async fn a_new_image_rolls_everything_one_by_one(space: Space) -> Result<()> {
         replace_all(&space, "namesrv", &name_servers),
     );
     a.and(b)?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     for pod in space.list::<Pod>("rocketcluster.io/cluster=demo").await? {
         let image = pod
             .spec
@@ -721,12 +728,12 @@ async fn a_new_image_rolls_everything_one_by_one(space: Space) -> Result<()> {
     let report = flow.end().await?;
     space
         .world
-        .figures
+        .stats
         .add("multi-master", "new image, every pod restarted", report);
     Ok(())
 }
 
-async fn a_broken_object_stops_no_other(space: Space) -> Result<()> {
+async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
     let broken = cluster(
         "broken",
         "single-master",
@@ -743,7 +750,7 @@ async fn a_broken_object_stops_no_other(space: Space) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
         .await?;
-    let message = until("the broken one to be told", async || {
+    let message = wait_until("the broken one to be told", async || {
         condition(
             &space.get::<RocketCluster>("broken").await?,
             "Ready",
@@ -757,7 +764,7 @@ async fn a_broken_object_stops_no_other(space: Space) -> Result<()> {
             "both wrong keys should be told: {message}"
         );
     }
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     ensure!(
         space.pods("broken", "broker").await?.is_empty(),
         "the broken one has pods"
@@ -774,18 +781,18 @@ async fn a_broken_object_stops_no_other(space: Space) -> Result<()> {
             &json!({"spec": {"broker": {"config": {"listenPort": null, "brokerName": null}}}}),
         )
         .await?;
-    space.ready("broken").await?;
+    space.wait_ready("broken").await?;
     a_wrong_tag_leaves_the_broker_running(&space).await
 }
 
 /// The only name server of `demo` gets an image that does not exist, so its broker turns unready.
-async fn a_wrong_tag_leaves_the_broker_running(space: &Space) -> Result<()> {
-    let before = lives(&space.pods("demo", "broker").await?);
+async fn a_wrong_tag_leaves_the_broker_running(space: &TestNamespace) -> Result<()> {
+    let before = pod_incarnations(&space.pods("demo", "broker").await?);
     let image = json!({"tag": "no-such-tag", "pullPolicy": "Never"});
     space
         .patch("demo", &json!({"spec": {"image": image}}))
         .await?;
-    until("the operator to see the unready broker", async || {
+    wait_until("the operator to see the unready broker", async || {
         let message = condition(&space.get("demo").await?, "Ready", "False")?;
         ensure!(
             message.contains("ErrImageNeverPull")
@@ -798,15 +805,15 @@ async fn a_wrong_tag_leaves_the_broker_running(space: &Space) -> Result<()> {
     space
         .patch("demo", &json!({"spec": {"image": null}}))
         .await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     ensure!(
-        lives(&space.pods("demo", "broker").await?) == before,
+        pod_incarnations(&space.pods("demo", "broker").await?) == before,
         "the broker was restarted"
     );
     Ok(())
 }
 
-async fn a_deleted_cluster_leaves_only_what_it_should(space: Space) -> Result<()> {
+async fn a_deleted_cluster_leaves_only_what_it_should(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("keeps", "single-master", json!({})))
         .await?;
@@ -817,12 +824,16 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: Space) -> Result<()
     );
     manifest["spec"]["nameServer"]["storage"]["whenDeleted"] = json!("Delete");
     space.apply(&manifest).await?;
-    space.ready("keeps").await?;
-    space.ready("drops").await?;
+    space.wait_ready("keeps").await?;
+    space.wait_ready("drops").await?;
     space
         .kubectl(&["delete", "rocketcluster", "keeps", "drops"])
         .await?;
-    async fn left<K: Kind>(space: &Space, cluster: &str, found: &mut Vec<String>) -> Result<()> {
+    async fn left<K: NamespacedResource>(
+        space: &TestNamespace,
+        cluster: &str,
+        found: &mut Vec<String>,
+    ) -> Result<()> {
         let labels = format!("rocketcluster.io/cluster={cluster}");
         found.extend(
             space
@@ -833,7 +844,7 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: Space) -> Result<()
         );
         Ok(())
     }
-    until("the objects to be gone", async || {
+    wait_until("the objects to be gone", async || {
         let mut found = Vec::new();
         for cluster in ["keeps", "drops"] {
             left::<StatefulSet>(&space, cluster, &mut found).await?;
@@ -862,14 +873,14 @@ async fn a_deleted_cluster_leaves_only_what_it_should(space: Space) -> Result<()
     space
         .apply(&cluster("keeps", "single-master", json!({})))
         .await?;
-    space.ready("keeps").await.map(drop)
+    space.wait_ready("keeps").await.map(drop)
 }
 
-async fn a_restarted_operator_touches_nothing(space: Space) -> Result<()> {
+async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({})))
         .await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     let objects = async || -> Result<BTreeMap<String, Option<String>>> {
         let mut all = BTreeMap::new();
         for set in space.list::<StatefulSet>("").await? {
@@ -907,7 +918,7 @@ async fn a_restarted_operator_touches_nothing(space: Space) -> Result<()> {
             .delete(&pod.name_any(), &DeleteParams::default())
             .await?;
     }
-    until("a new operator", async || {
+    wait_until("a new operator", async || {
         let pods = operators.list(&of_ours).await?.items;
         ensure!(
             pods.iter()
@@ -921,14 +932,14 @@ async fn a_restarted_operator_touches_nothing(space: Space) -> Result<()> {
     space
         .apply(&cluster("second", "single-master", json!({})))
         .await?;
-    space.ready("second").await?;
+    space.wait_ready("second").await?;
     let mut after = objects().await?;
     after.retain(|name, _| !name.contains(" second"));
     ensure!(before == after, "{before:?} became {after:?}");
     Ok(())
 }
 
-pub(crate) fn needs_our_nodes(world: &World) -> Option<String> {
+pub(crate) fn needs_our_nodes(world: &TestEnvironment) -> Option<String> {
     world
         .scripts
         .is_none()
@@ -942,9 +953,9 @@ pub(crate) fn node_of(pod: &Pod) -> String {
         .unwrap_or_default()
 }
 
-pub(crate) async fn wait_for_node(world: &World, name: &str) -> Result<()> {
+pub(crate) async fn wait_for_node(world: &TestEnvironment, name: &str) -> Result<()> {
     let nodes = Api::<Node>::all(world.client.clone());
-    until("the node to be back", async || {
+    wait_until("the node to be back", async || {
         let node = nodes.get(name).await?;
         let ready = node
             .status
@@ -959,7 +970,7 @@ pub(crate) async fn wait_for_node(world: &World, name: &str) -> Result<()> {
 
 /// A machine with half of the brokers and name servers loses its power. Applications continue with the others, and no
 /// acknowledged message is lost.
-async fn power_cut_of_a_node(space: Space) -> Result<()> {
+async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = Api::<Pod>::namespaced(world.client.clone(), OPERATOR_NAMESPACE);
     let list = operators.list(&ListParams::default()).await?;
@@ -968,7 +979,7 @@ async fn power_cut_of_a_node(space: Space) -> Result<()> {
         .apply(&cluster("demo", "multi-master", json!({})))
         .await?;
     let clients = space.clients(Some(&survivor)).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     let brokers = space.pods("demo", "broker").await?;
     let victim = brokers
         .values()
@@ -979,10 +990,12 @@ async fn power_cut_of_a_node(space: Space) -> Result<()> {
         .strip_prefix("node")
         .with_context(|| victim.clone())?
         .to_owned();
-    let flow = clients.flow(JAVA[1], NAMESRV, "power", RATE).await?;
+    let flow = clients
+        .start_traffic(JAVA[1], NAMESRV, "power", RATE)
+        .await?;
 
     world.script("node-down.sh", &[&number, "kill"]).await?;
-    let said = until("the cluster to see it", async || {
+    let said = wait_until("the cluster to see it", async || {
         let cluster = space.get::<RocketCluster>("demo").await?;
         let degraded = condition(&cluster, "Degraded", "True")?;
         ensure!(degraded.contains(&victim), "{degraded}");
@@ -997,12 +1010,12 @@ async fn power_cut_of_a_node(space: Space) -> Result<()> {
         "it should tell which broker is away: {message}"
     );
     wait_for_node(world, &victim).await?;
-    space.ready("demo").await?;
+    space.wait_ready("demo").await?;
     let report = flow.end().await?;
-    world.figures.add(
+    world.stats.add(
         "multi-master",
         "power cut of a node with a broker and a name server",
         report,
     );
-    goes_on_within(POWER_GAP, &report)
+    check_send_gap(POWER_GAP, &report)
 }

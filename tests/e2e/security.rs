@@ -6,17 +6,17 @@ use k8s_openapi::jiff::Timestamp;
 use operator_core::api::{RocketTopic, RocketUser};
 use operator_core::build::tls_of;
 use operator_core::security;
-use operator_core::validate::{Defaults, validate};
+use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::json;
 
 use crate::clients::JAVA;
-use crate::kubernetes::{Space, condition, until};
+use crate::kubernetes::{TestNamespace, condition, wait_until};
 use crate::scenarios::{NAMESRV, cluster};
-use crate::topics::{is_as_asked, list, object};
+use crate::topics::{check_ready, list, object};
 
 /// A cluster with users and TLS becomes ready. An unmodified client with the Secret of a RocketUser sends and consumes over
 /// TLS, and one without a user is refused.
-pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result<()> {
+pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
     let topic = |name| object("RocketTopic", name, json!({"cluster": "demo"}));
@@ -25,19 +25,19 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
     let all = [demo, topic("orders"), topic("salaries"), user.clone()];
     space.apply(&list(&all)).await?;
     let clients = space.clients(None).await?;
-    space.ready("demo").await?;
-    until("the topic", async || {
+    space.wait_ready("demo").await?;
+    wait_until("the topic", async || {
         let topic = space.get::<RocketTopic>("salaries").await?;
-        is_as_asked(topic.metadata.generation, topic.status)
+        check_ready(topic.metadata.generation, topic.status)
     })
     .await?;
 
     let options = client_options(&space).await?;
     let signed = clients.with(&options);
     signed.exchange_java(JAVA[1], NAMESRV, "orders").await?;
-    let said = clients.refused(NAMESRV, "orders").await?;
+    let said = clients.expect_rejected(NAMESRV, "orders").await?;
     ensure!(said.contains("not signed"), "{said}");
-    let said = signed.refused(NAMESRV, "salaries").await?;
+    let said = signed.expect_rejected(NAMESRV, "salaries").await?;
     ensure!(said.contains("permission"), "{said}");
 
     // A user that is created again has another password.
@@ -45,7 +45,7 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
     space.apply(&user).await?;
     let renewed = client_options(&space).await?;
     ensure!(renewed != options, "the user has its old password");
-    signed.refused(NAMESRV, "orders").await?;
+    signed.expect_rejected(NAMESRV, "orders").await?;
 
     change_tls_secret(&space).await?;
     clients
@@ -56,10 +56,10 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: Space) -> Result
 }
 
 /// Waits for the RocketUser `shop`, and returns the options of a Java client with its Secret.
-async fn client_options(space: &Space) -> Result<[String; 3]> {
-    until("the user", async || {
+async fn client_options(space: &TestNamespace) -> Result<[String; 3]> {
+    wait_until("the user", async || {
         let user = space.get::<RocketUser>("shop").await?;
-        is_as_asked(user.metadata.generation, user.status)
+        check_ready(user.metadata.generation, user.status)
     })
     .await?;
     let secret = space.get::<Secret>("shop-rocketmq-user").await?;
@@ -76,19 +76,22 @@ async fn client_options(space: &Space) -> Result<[String; 3]> {
 }
 
 /// The cluster moves to a Secret with another authority, which arrives after the new spec.
-async fn change_tls_secret(space: &Space) -> Result<()> {
+async fn change_tls_secret(space: &TestNamespace) -> Result<()> {
     let patch = json!({"spec": {"security": {"tls": {"secretName": "mine"}}}});
-    let demo = validate(&space.patch("demo", &patch).await?, &Defaults::default())?;
-    until("the missing Secret to be reported", async || {
+    let demo = validate(
+        &space.patch("demo", &patch).await?,
+        &OperatorDefaults::default(),
+    )?;
+    wait_until("the missing Secret to be reported", async || {
         condition(&space.get("demo").await?, "Degraded", "True")
     })
     .await?;
     let now = Timestamp::now().as_second();
-    let data = security::certificate(&demo, &security::authority("demo", now)?, now)?;
+    let data = security::issue_certificate(&demo, &security::generate_ca("demo", now)?, now)?;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mine"}, "stringData": data});
     space.apply(&secret).await?;
     let mut always_checked = true;
-    until("all pods to use only the new Secret", async || {
+    wait_until("all pods to use only the new Secret", async || {
         let pods = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
         let used: Vec<_> = pods.iter().map(|pod| tls_of(pod.spec.as_ref()?)).collect();
         always_checked &= used.iter().flatten().all(|tls| tls.checks);

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
-use operator_core::api::{DeclaredStatus, RocketConsumerGroup, RocketTopic};
+use operator_core::api::{MetadataResourceStatus, RocketConsumerGroup, RocketTopic};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::{Value, json};
 
 use crate::clients::JAVA;
-use crate::kubernetes::{OPERATOR_NAMESPACE, Space, is_ready, until};
+use crate::kubernetes::{OPERATOR_NAMESPACE, TestNamespace, is_ready, wait_until};
 use crate::scenarios::{NAMESRV, cluster};
 
 pub(crate) fn object(kind: &str, name: &str, spec: Value) -> Value {
@@ -26,7 +26,10 @@ pub(crate) fn list(items: &[Value]) -> Value {
 }
 
 /// The condition `Ready` of the newest generation.
-pub(crate) fn is_as_asked(generation: Option<i64>, status: Option<DeclaredStatus>) -> Result<()> {
+pub(crate) fn check_ready(
+    generation: Option<i64>,
+    status: Option<MetadataResourceStatus>,
+) -> Result<()> {
     let status = status.context("no status")?;
     let ready = status.conditions.iter().find(|c| c.type_ == "Ready");
     let ready = ready.with_context(|| format!("{status:?}"))?;
@@ -39,21 +42,21 @@ pub(crate) fn is_as_asked(generation: Option<i64>, status: Option<DeclaredStatus
     Ok(())
 }
 
-async fn topic_is_ready(space: &Space, name: &str) -> Result<()> {
-    until(&format!("RocketTopic {name}"), async || {
+async fn topic_is_ready(space: &TestNamespace, name: &str) -> Result<()> {
+    wait_until(&format!("RocketTopic {name}"), async || {
         let topic = space.get::<RocketTopic>(name).await?;
-        is_as_asked(topic.metadata.generation, topic.status)
+        check_ready(topic.metadata.generation, topic.status)
     })
     .await
 }
 
-pub(crate) fn admin() -> Admin {
+pub(crate) fn admin() -> AdminClient {
     let client = RemotingClient::new(ClientConfig::default());
-    Admin::new(client, "").with_timeout(Duration::from_secs(5))
+    AdminClient::new(client, "").with_timeout(Duration::from_secs(5))
 }
 
 /// The address of each ready broker pod.
-async fn brokers(space: &Space) -> Result<BTreeMap<String, String>> {
+async fn brokers(space: &TestNamespace) -> Result<BTreeMap<String, String>> {
     let address = |pod: &Pod| Some(format!("{}:10911", pod.status.as_ref()?.pod_ip.as_ref()?));
     let pods = space.pods("demo", "broker").await?.into_iter();
     Ok(pods
@@ -63,7 +66,7 @@ async fn brokers(space: &Space) -> Result<BTreeMap<String, String>> {
 }
 
 /// The number of queues of a topic on each broker, as `demo-broker-0-0=3`.
-async fn queues(space: &Space, topic: &str) -> Result<Vec<String>> {
+async fn queues(space: &TestNamespace, topic: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for (pod, address) in brokers(space).await? {
         let config = admin().topic_config(&address, topic).await?;
@@ -73,9 +76,9 @@ async fn queues(space: &Space, topic: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-async fn until_queues(space: &Space, topic: &str, number: i32) -> Result<()> {
+async fn wait_for_queues(space: &TestNamespace, topic: &str, number: i32) -> Result<()> {
     let wanted = [0, 1].map(|group| format!("demo-broker-{group}-0={number}"));
-    until(
+    wait_until(
         &format!("{number} queues of {topic} on both brokers"),
         async || {
             let now = queues(space, topic).await?;
@@ -88,7 +91,7 @@ async fn until_queues(space: &Space, topic: &str, number: i32) -> Result<()> {
 
 /// A topic, a group and their cluster are applied together. What somebody changes is put back, also on a broker that was
 /// down meanwhile. Topics without an object stay as they are.
-pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
+pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Result<()> {
     let orders = |queues: i32| {
         object(
             "RocketTopic",
@@ -104,10 +107,10 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
     let all = list(&[orders(3), group, cluster("demo", "multi-master", json!({}))]);
     space.apply(&all).await?;
     topic_is_ready(&space, "orders").await?;
-    until_queues(&space, "orders", 3).await?;
-    until("RocketConsumerGroup billing", async || {
+    wait_for_queues(&space, "orders", 3).await?;
+    wait_until("RocketConsumerGroup billing", async || {
         let group = space.get::<RocketConsumerGroup>("billing").await?;
-        is_as_asked(group.metadata.generation, group.status)
+        check_ready(group.metadata.generation, group.status)
     })
     .await?;
     for address in brokers(&space).await?.values() {
@@ -123,7 +126,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
     let unmanaged = protocol::body::TopicConfig::new("unmanaged", 5, 6);
     admin().create_topic(first, &unmanaged).await?;
     admin().delete_topic_in_broker(first, "orders").await?;
-    until_queues(&space, "orders", 3).await?;
+    wait_for_queues(&space, "orders", 3).await?;
 
     let pods = space.pods("demo", "broker").await?;
     let old = pods["demo-broker-1-0"].uid().unwrap_or_default();
@@ -132,8 +135,8 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
         .delete("demo-broker-1-0", &DeleteParams::default())
         .await?;
     space.apply(&orders(6)).await?;
-    space.replaced("demo-broker-1-0", &old).await?;
-    until_queues(&space, "orders", 6).await?;
+    space.wait_replaced("demo-broker-1-0", &old).await?;
+    wait_for_queues(&space, "orders", 6).await?;
     let unmanaged = queues(&space, "unmanaged").await?;
     ensure!(
         unmanaged == ["demo-broker-0-0=5", "demo-broker-1-0=0"],
@@ -146,7 +149,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
         json!({"cluster": "demo", "topic": "orders"}),
     );
     space.apply(&twin).await?;
-    until("the younger object to be refused", async || {
+    wait_until("the younger object to be refused", async || {
         let topic = space.get::<RocketTopic>("twin").await?;
         let conditions = topic.status.context("no status")?.conditions;
         let stalled = conditions.iter().find(|c| c.type_ == "Stalled");
@@ -156,7 +159,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
     })
     .await?;
     space
-        .refused(
+        .expect_rejected(
             &object("RocketTopic", "orders", json!({"cluster": "other"})),
             "spec.cluster cannot be changed",
         )
@@ -165,7 +168,7 @@ pub(crate) async fn topics_and_groups_are_objects(space: Space) -> Result<()> {
 
 /// While no operator runs, a topic's object is deleted, and a whole namespace. Nothing holds them. The operator deletes
 /// the topic when it is back.
-pub(crate) async fn objects_are_deleted_without_an_operator(space: Space) -> Result<()> {
+pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace) -> Result<()> {
     let topic = |name: &str, when: &str| {
         object(
             "RocketTopic",
@@ -206,7 +209,7 @@ pub(crate) async fn objects_are_deleted_without_an_operator(space: Space) -> Res
     let away = async {
         let operators = Api::<Pod>::namespaced(space.world.client.clone(), OPERATOR_NAMESPACE);
         let ours = ListParams::default().labels("app.kubernetes.io/name=rocketcluster-operator");
-        until("no operator to run", async || {
+        wait_until("no operator to run", async || {
             let left = operators.list(&ours).await?.items.len();
             ensure!(left == 0, "{left} pods are left");
             Ok(())
@@ -219,7 +222,7 @@ pub(crate) async fn objects_are_deleted_without_an_operator(space: Space) -> Res
         namespaces
             .delete(&other.name, &DeleteParams::default())
             .await?;
-        until("the namespace to be gone", async || {
+        wait_until("the namespace to be gone", async || {
             let left = namespaces.get_opt(&other.name).await?;
             ensure!(left.is_none(), "{:?}", left.and_then(|n| n.status));
             Ok(())
@@ -230,6 +233,6 @@ pub(crate) async fn objects_are_deleted_without_an_operator(space: Space) -> Res
     // The other scenarios need it, too.
     scale(1).await?;
     away?;
-    until_queues(&space, "gone", 0).await?;
-    until_queues(&space, "kept", 1).await
+    wait_for_queues(&space, "gone", 0).await?;
+    wait_for_queues(&space, "kept", 1).await
 }

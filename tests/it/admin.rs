@@ -8,10 +8,10 @@ use protocol::header::{SendMessageRequestHeaderV2, SendMessageResponseHeader};
 use protocol::message::{MessageId, property, push_property};
 use protocol::{request_code, response_code};
 
-use crate::rig::{PATIENCE, Rig};
+use crate::test_cluster::{TIMEOUT, TestCluster};
 
 async fn send(
-    rig: &Rig,
+    rig: &TestCluster,
     topic: &str,
     queue_id: i32,
     body: &str,
@@ -37,14 +37,14 @@ async fn send(
     let request = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
         .with_header(&header)
         .with_body(body.to_owned());
-    let answer = rig.ask_broker(request).await;
+    let answer = rig.invoke_broker(request).await;
     assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
     answer.header().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_groups_and_messages_are_administered() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let (admin, broker) = (&rig.admin, &rig.broker_address());
 
     admin
@@ -58,7 +58,7 @@ async fn topics_groups_and_messages_are_administered() {
             }
         }
     };
-    let route = tokio::time::timeout(PATIENCE, route).await.unwrap();
+    let route = tokio::time::timeout(TIMEOUT, route).await.unwrap();
     assert_eq!(route.queue_datas[0].write_queue_nums, 2);
     assert_eq!(&route.broker_datas[0].broker_addrs[&0], broker);
     assert!(
@@ -129,7 +129,7 @@ async fn topics_groups_and_messages_are_administered() {
             }
         }
     };
-    let found = tokio::time::timeout(PATIENCE, found).await.unwrap();
+    let found = tokio::time::timeout(TIMEOUT, found).await.unwrap();
     assert_eq!(found, messages[..1]);
     let by_unique_key = admin
         .query_message(broker, "Orders", "Uk2", 32, (0, i64::MAX), true)
@@ -206,7 +206,7 @@ async fn topics_groups_and_messages_are_administered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn configuration_and_permissions_are_administered() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let (admin, broker) = (&rig.admin, &rig.broker_address());
     let name_server = rig.name_server.address().to_string();
 

@@ -3,12 +3,12 @@
 use std::time::SystemTime;
 
 use admin::{publish_queues, send_to};
-use backup::{Objects, Source, restore};
+use backup::{BackupRepository, BackupSource, restore};
 use broker::Broker;
 use broker::config::FlushDiskType;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
-use crate::rig::{PATIENCE, Rig, broker_config};
+use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
 
 const TOPIC: &str = "Orders";
 const GROUP: &str = "G";
@@ -18,18 +18,18 @@ fn now_ms() -> i64 {
     i64::try_from(now.unwrap().as_millis()).unwrap()
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let done = async {
         while !condition() {
             tokio::task::yield_now().await;
         }
     };
-    let done = tokio::time::timeout(PATIENCE, done).await;
+    let done = tokio::time::timeout(TIMEOUT, done).await;
     done.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Sends a message to the broker of this name.
-async fn send(rig: &Rig, broker: &str, body: &str) -> i64 {
+async fn send(rig: &TestCluster, broker: &str, body: &str) -> i64 {
     let sent = async {
         loop {
             let route = rig
@@ -45,12 +45,12 @@ async fn send(rig: &Rig, broker: &str, body: &str) -> i64 {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, sent).await.unwrap()
+    tokio::time::timeout(TIMEOUT, sent).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() {
-    let rig = Rig::start_with(|config| {
+    let rig = TestCluster::start_with(|config| {
         config.flush_disk_type = FlushDiskType::SyncFlush;
         config.flush_consumer_offset_interval = 1;
     })
@@ -73,7 +73,7 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
             let text: String = text.split_whitespace().collect();
             text.contains(&format!("0:{offset}")) || text.contains(&format!("\"0\":{offset}"))
         };
-        until("the offset is saved", saved).await;
+        wait_until("the offset is saved", saved).await;
     };
     for body in ["a", "b", "c"] {
         send(&rig, "broker-a", body).await;
@@ -81,12 +81,12 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
     read_up_to(2).await;
 
     let folder = tempfile::tempdir().unwrap();
-    let to = Objects::create(folder.path().join("saved").to_str().unwrap()).unwrap();
-    let mut source = Source::new(root.clone(), None);
+    let to = BackupRepository::create(folder.path().join("saved").to_str().unwrap()).unwrap();
+    let mut source = BackupSource::new(root.clone(), None);
     source.back_up(&to, now_ms()).await.unwrap();
     send(&rig, "broker-a", "d").await;
     let at = now_ms();
-    until("a later message has a later time", || now_ms() > at).await;
+    wait_until("a later message has a later time", || now_ms() > at).await;
     send(&rig, "broker-a", "a mistake").await;
     read_up_to(5).await;
     source.back_up(&to, now_ms()).await.unwrap();

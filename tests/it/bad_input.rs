@@ -8,16 +8,16 @@ use protocol::{SerializeType, request_code, response_code};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::rig::{PATIENCE, Rig};
+use crate::test_cluster::{TIMEOUT, TestCluster};
 
 async fn connect(address: SocketAddr) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
 }
 
 /// Checks that the server closes the connection without an answer.
-async fn expect_end(stream: &mut TcpStream, what: &str) {
+async fn expect_closed(stream: &mut TcpStream, what: &str) {
     let mut rest = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+    let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
     // A reset also counts: the server closed the connection before it had read everything.
     match read.unwrap_or_else(|_| panic!("{what}: the connection stays open")) {
         Ok(_) => assert!(rest.is_empty(), "{what}: answered {rest:?}"),
@@ -25,14 +25,14 @@ async fn expect_end(stream: &mut TcpStream, what: &str) {
     }
 }
 
-async fn read_answer(stream: &mut TcpStream) -> RemotingCommand {
+async fn read_response(stream: &mut TcpStream) -> RemotingCommand {
     let read = async {
         let length = stream.read_u32().await.unwrap() as usize;
         let mut frame = vec![0; length];
         stream.read_exact(&mut frame).await.unwrap();
         RemotingCommand::decode(&frame).unwrap()
     };
-    tokio::time::timeout(PATIENCE, read).await.unwrap()
+    tokio::time::timeout(TIMEOUT, read).await.unwrap()
 }
 
 fn frame(kind: u8, header_length: u32, rest: &[u8]) -> Vec<u8> {
@@ -42,7 +42,7 @@ fn frame(kind: u8, header_length: u32, rest: &[u8]) -> Vec<u8> {
     bytes
 }
 
-async fn still_serves(rig: &Rig) {
+async fn assert_serving(rig: &TestCluster) {
     assert_eq!(
         rig.admin
             .cluster_info()
@@ -60,7 +60,7 @@ async fn still_serves(rig: &Rig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_frames_end_their_connection_and_no_other() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let http = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec();
     let cases = [
         ("garbage", b"\xff\xff\xff\xffgarbage".to_vec()),
@@ -94,31 +94,31 @@ async fn malformed_frames_end_their_connection_and_no_other() {
         for (what, bytes) in &cases {
             let mut stream = connect(address).await;
             stream.write_all(bytes).await.unwrap();
-            expect_end(&mut stream, what).await;
+            expect_closed(&mut stream, what).await;
         }
         bystander
             .write_all(&RemotingCommand::request(9999).to_frame())
             .await
             .unwrap();
         assert_eq!(
-            read_answer(&mut bystander).await.code,
+            read_response(&mut bystander).await.code,
             response_code::REQUEST_CODE_NOT_SUPPORTED
         );
     }
-    still_serves(&rig).await;
+    assert_serving(&rig).await;
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_without_sense_are_refused_with_a_text() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();
     for address in [&broker, &name_server] {
         for serialize_type in [SerializeType::Json, SerializeType::RocketMq] {
             let mut request = RemotingCommand::request(9999).with_body(&b"body"[..]);
             request.serialize_type = serialize_type;
-            let answer = rig.client.invoke(address, request, PATIENCE).await.unwrap();
+            let answer = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
             assert_eq!(answer.code, response_code::REQUEST_CODE_NOT_SUPPORTED);
             assert_eq!(answer.remark.unwrap(), " request type 9999 not supported");
         }
@@ -167,7 +167,7 @@ async fn requests_without_sense_are_refused_with_a_text() {
                     .with_ext("queueId", "many")
                     .with_ext("e", "many")
                     .with_body(body);
-                let answer = rig.client.invoke(address, request, PATIENCE).await.unwrap();
+                let answer = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
                 assert_ne!(
                     answer.code,
                     response_code::SUCCESS,
@@ -182,13 +182,13 @@ async fn requests_without_sense_are_refused_with_a_text() {
             }
         }
     }
-    still_serves(&rig).await;
+    assert_serving(&rig).await;
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_that_never_end_cost_what_they_sent() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let mut held = Vec::new();
     let before = resident_bytes();
     // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced memory would need 3
@@ -207,7 +207,7 @@ async fn frames_that_never_end_cost_what_they_sent() {
             held.push(stream);
         }
     }
-    still_serves(&rig).await;
+    assert_serving(&rig).await;
     let grown = resident_bytes().saturating_sub(before);
     assert!(
         grown < 256 * 1024 * 1024,
@@ -229,9 +229,12 @@ async fn frames_that_never_end_cost_what_they_sent() {
                 0u8, 0, 0, 30, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 99, 1, 2, 3,
             ][..],
         );
-    assert_ne!(rig.ask_broker(request).await.code, response_code::SUCCESS);
+    assert_ne!(
+        rig.invoke_broker(request).await.code,
+        response_code::SUCCESS
+    );
     drop(held);
-    still_serves(&rig).await;
+    assert_serving(&rig).await;
     rig.stop().await;
 }
 

@@ -14,12 +14,12 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn folder() -> PathBuf {
+fn compose_dir() -> PathBuf {
     root().join("examples/compose/2m-2s-sync")
 }
 
 fn compose() -> Value {
-    serde_saphyr::from_str(&fs::read_to_string(folder().join("docker-compose.yml")).unwrap())
+    serde_saphyr::from_str(&fs::read_to_string(compose_dir().join("docker-compose.yml")).unwrap())
         .unwrap()
 }
 
@@ -63,7 +63,7 @@ fn mounts(service: &BTreeMap<String, Value>) -> (BTreeMap<String, PathBuf>, Vec<
         let parts: Vec<&str> = mount.split(':').collect();
         match parts.as_slice() {
             [from, to, "ro"] if from.starts_with("./") => {
-                files.insert((*to).to_owned(), folder().join(from));
+                files.insert((*to).to_owned(), compose_dir().join(from));
             }
             [volume, to] => volumes.push(((*volume).to_owned(), (*to).to_owned())),
             _ => panic!("{mount}"),
@@ -162,7 +162,7 @@ fn every_volume_network_and_dependency_is_declared_and_every_address_is_unique()
     }
     assert_eq!(used.iter().collect::<BTreeSet<_>>(), declared);
     assert_eq!(addresses.len(), services.len() - 1, "all but the tools");
-    let text = fs::read_to_string(folder().join("docker-compose.yml")).unwrap();
+    let text = fs::read_to_string(compose_dir().join("docker-compose.yml")).unwrap();
     let told: Vec<&str> = ["namesrv-0", "namesrv-1"]
         .iter()
         .map(|n| {

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use admin::Admin;
+use admin::AdminClient;
 use admin::{publish_queues, send_to};
-use broker::config::Hidden;
+use broker::config::Redacted;
 use protocol::RemotingCommand;
 use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
@@ -20,28 +20,28 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::rig::{PATIENCE, Rig};
+use crate::test_cluster::{TIMEOUT, TestCluster};
 
 const PERM: i32 = PERM_READ | PERM_WRITE;
 
-struct Browser(SocketAddr);
+struct ConsoleClient(SocketAddr);
 
-impl Browser {
-    async fn start(rig: &Rig, allow_changes: bool) -> Self {
-        let settings = console::Settings {
+impl ConsoleClient {
+    async fn start(rig: &TestCluster, allow_changes: bool) -> Self {
+        let settings = console::ConsoleSettings {
             allow_changes,
-            ..console::Settings::default()
+            ..console::ConsoleSettings::default()
         };
         Self::start_with(rig, settings).await
     }
 
-    async fn start_with(rig: &Rig, settings: console::Settings) -> Self {
-        let admin = Admin::new(rig.client.clone(), rig.name_server.address().to_string());
+    async fn start_with(rig: &TestCluster, settings: console::ConsoleSettings) -> Self {
+        let admin = AdminClient::new(rig.client.clone(), rig.name_server.address().to_string());
         Self::start_as(admin, settings).await
     }
 
     /// Starts a console that uses these credentials.
-    async fn start_as(admin: Admin, settings: console::Settings) -> Self {
+    async fn start_as(admin: AdminClient, settings: console::ConsoleSettings) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(console::serve(
@@ -54,7 +54,7 @@ impl Browser {
     }
 
     /// Returns the status and everything else of the answer.
-    async fn ask(&self, first: &str, headers: &str, body: &str) -> (u16, String) {
+    async fn request(&self, first: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.0).await.unwrap();
         let (host, length) = (self.0, body.len());
         let host = match headers.contains("host: ") {
@@ -73,7 +73,7 @@ impl Browser {
     }
 
     async fn page(&self, path: &str) -> String {
-        let (status, answer) = self.ask(&format!("GET {path}"), "", "").await;
+        let (status, answer) = self.request(&format!("GET {path}"), "", "").await;
         assert_eq!(status, 200, "{path}: {answer}");
         answer
     }
@@ -88,20 +88,20 @@ impl Browser {
             if done(&value) {
                 return value;
             }
-            assert!(started.elapsed() < PATIENCE, "{path}: {value:#}");
+            assert!(started.elapsed() < TIMEOUT, "{path}: {value:#}");
             tokio::task::yield_now().await;
         }
     }
 
     async fn post(&self, path: &str, form: &str) -> (u16, String) {
         let headers = "content-type: application/x-www-form-urlencoded\r\n";
-        self.ask(&format!("POST {path}"), headers, form).await
+        self.request(&format!("POST {path}"), headers, form).await
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_page_shows_the_cluster_and_changes_need_leave() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let broker = rig.broker_address();
     let admin = &rig.admin;
     for topic in ["orders", "%DLQ%billing"] {
@@ -130,7 +130,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
         .await
         .unwrap();
 
-    let browser = Browser::start(&rig, true).await;
+    let browser = ConsoleClient::start(&rig, true).await;
     browser
         .json("/cluster.json", |page| page["answering"] == 1)
         .await;
@@ -189,11 +189,11 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     assert!(places.is_sorted(), "{found}");
     // Below a path of a proxy, all links have the path.
     let header = "x-forwarded-prefix: /mq\r\n";
-    let (_, below) = browser.ask("GET /mq/topics", header, "").await;
+    let (_, below) = browser.request("GET /mq/topics", header, "").await;
     assert!(below.contains(r#"href="/mq/topics/orders""#), "{below}");
     // A name that any web site could give to this computer.
     let header = "host: evil.example\r\n";
-    assert_eq!(browser.ask("GET /topics", header, "").await.0, 421);
+    assert_eq!(browser.request("GET /topics", header, "").await.0, 421);
 
     // The reset does what its preview says.
     let preview = browser
@@ -221,7 +221,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     let form = format!("token={token}&name=new+ones&{search}&back=/messages?topic=orders");
     let (status, answer) = browser.post("/messages", &form).await;
     assert_eq!(status, 303, "{answer}");
-    let other = Browser::start(&rig, false).await;
+    let other = ConsoleClient::start(&rig, false).await;
     let kept = other.page("/messages").await;
     let link = "href=\"/messages?from=-1h&amp;tag=new&amp;topic=orders\"";
     assert!(kept.contains(link) && kept.contains(">new ones<"), "{kept}");
@@ -247,7 +247,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     assert_eq!(again[0].properties.get("RETRY_TOPIC"), None);
 
     // Without leave, nothing changes.
-    let reader = Browser::start(&rig, false).await;
+    let reader = ConsoleClient::start(&rig, false).await;
     assert_eq!(reader.post("/topics/orders/delete", &form).await.0, 403);
     assert!(admin.topic_route("orders").await.unwrap().is_some());
     rig.stop().await;
@@ -255,7 +255,7 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let topics = (0..2_000).map(|n| TopicConfig::new(format!("Topic-{n:04}"), 1, PERM));
     let topics = CreateTopicListRequestBody {
         topic_config_list: topics.collect(),
@@ -278,7 +278,7 @@ async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
     let name_server = rig.name_server.address().to_string();
     rig.admin.call(&name_server, request).await.unwrap();
 
-    let browser = Browser::start(&rig, false).await;
+    let browser = ConsoleClient::start(&rig, false).await;
     let page = browser
         .json("/cluster.json", |page| page["answering"] == 1)
         .await;
@@ -305,15 +305,15 @@ async fn two_thousand_topics_and_a_broker_that_does_not_answer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_signs_in_sees_what_the_brokers_allow() {
-    let settings = console::Settings {
+    let settings = console::ConsoleSettings {
         sign_in: true,
-        ..console::Settings::default()
+        ..console::ConsoleSettings::default()
     };
-    let rig = Rig::start_with(|config| {
+    let rig = TestCluster::start_with(|config| {
         config.authentication_enabled = true;
         config.authorization_enabled = true;
         config.init_authentication_user =
-            Hidden(r#"{"username":"root","password":"secret"}"#.to_owned());
+            Redacted(r#"{"username":"root","password":"secret"}"#.to_owned());
     })
     .await;
     let broker = rig.broker_address();
@@ -332,11 +332,11 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let config = TopicConfig::new("orders", 1, PERM);
     admin.create_topic(&broker, &config).await.unwrap();
 
-    let browser = Browser::start_with(&rig, settings.clone()).await;
-    let (status, answer) = browser.ask("GET /topics?search=o", "", "").await;
+    let browser = ConsoleClient::start_with(&rig, settings.clone()).await;
+    let (status, answer) = browser.request("GET /topics?search=o", "", "").await;
     let place = "location: /sign-in?to=%2Ftopics%3Fsearch%3Do";
     assert!(status == 303 && answer.contains(place), "{answer}");
-    let (status, answer) = browser.ask("GET /topics.json", "", "").await;
+    let (status, answer) = browser.request("GET /topics.json", "", "").await;
     assert!(status == 401 && !answer.contains("orders"), "{answer}");
 
     let page = browser.page("/sign-in?to=/topics").await;
@@ -361,33 +361,33 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     let settings_of = async |cookie: &str, done: &str| {
         let started = Instant::now();
         loop {
-            let (_, page) = browser.ask("GET /topics/orders", cookie, "").await;
+            let (_, page) = browser.request("GET /topics/orders", cookie, "").await;
             if page.contains(done) {
                 return;
             }
-            assert!(started.elapsed() < PATIENCE, "{done}: {page}");
+            assert!(started.elapsed() < TIMEOUT, "{done}: {page}");
             tokio::task::yield_now().await;
         }
     };
     settings_of(&cookies[0], "<b>root</b>").await;
     // The broker refuses the clerk, who has no permission for this topic.
     let figures = async |cookie: &str| {
-        let (_, page) = browser.ask("GET /topics.json", cookie, "").await;
+        let (_, page) = browser.request("GET /topics.json", cookie, "").await;
         let page: Value = serde_json::from_str(page.split_once("\r\n\r\n").unwrap().1).unwrap();
         page["topics"][0]["messages"].clone()
     };
     let started = Instant::now();
     while figures(&cookies[0]).await != 0 {
-        assert!(started.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
     }
     assert_eq!(figures(&cookies[1]).await, Value::Null);
     // A script: root:secret.
     let basic = "authorization: Basic cm9vdDpzZWNyZXQ=\r\n";
-    assert_eq!(browser.ask("GET /topics.json", basic, "").await.0, 200);
+    assert_eq!(browser.request("GET /topics.json", basic, "").await.0, 200);
 
     // Somebody has signed in at a proxy, which sends the name.
-    let by_proxy = console::Settings {
-        proxy: Some(console::Proxy::new(
+    let by_proxy = console::ConsoleSettings {
+        proxy: Some(console::AuthProxy::new(
             console::HeaderName::from_static("x-user"),
             vec![console::network("127.0.0.1").unwrap()],
         )),
@@ -406,53 +406,57 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
         security_token: None,
     };
     let admin = admin.signed_as(Some(Arc::new(own)));
-    let proxied = Browser::start_as(admin.clone(), by_proxy.clone()).await;
+    let proxied = ConsoleClient::start_as(admin.clone(), by_proxy.clone()).await;
     let asked = |user: &str| format!("x-user: {user}\r\n");
     let started = Instant::now();
     loop {
-        let (_, page) = proxied.ask("GET /topics/orders", &asked("root"), "").await;
+        let (_, page) = proxied
+            .request("GET /topics/orders", &asked("root"), "")
+            .await;
         if page.contains("<b>root</b>") && !page.contains("Sign out") {
             break;
         }
-        assert!(started.elapsed() < PATIENCE, "{page}");
+        assert!(started.elapsed() < TIMEOUT, "{page}");
     }
-    let (_, page) = proxied.ask("GET /topics.json", &asked("clerk"), "").await;
+    let (_, page) = proxied
+        .request("GET /topics.json", &asked("clerk"), "")
+        .await;
     let page: Value = serde_json::from_str(page.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(page["topics"][0]["messages"], Value::Null);
-    let (status, page) = proxied.ask("GET /", &asked("nobody"), "").await;
+    let (status, page) = proxied.request("GET /", &asked("nobody"), "").await;
     assert!(
         status == 403 && page.contains("no user with this name"),
         "{page}"
     );
-    assert_eq!(proxied.ask("GET /", &asked("console"), "").await.0, 403);
+    assert_eq!(proxied.request("GET /", &asked("console"), "").await.0, 403);
     // Two names: one of them is a client's.
     let two = asked("root") + &asked("clerk");
-    assert_eq!(proxied.ask("GET /", &two, "").await.0, 303);
+    assert_eq!(proxied.request("GET /", &two, "").await.0, 303);
     // From another address the name does not count.
-    let elsewhere = console::Proxy::new(
+    let elsewhere = console::AuthProxy::new(
         console::HeaderName::from_static("x-user"),
         vec![console::network("10.0.0.0/8").unwrap()],
     );
-    let settings_elsewhere = console::Settings {
+    let settings_elsewhere = console::ConsoleSettings {
         proxy: Some(elsewhere),
         ..by_proxy
     };
-    let stranger = Browser::start_as(admin.clone(), settings_elsewhere).await;
-    assert_eq!(stranger.ask("GET /", &asked("root"), "").await.0, 303);
+    let stranger = ConsoleClient::start_as(admin.clone(), settings_elsewhere).await;
+    assert_eq!(stranger.request("GET /", &asked("root"), "").await.0, 303);
 
     let form = format!("token={token}");
     let headers = format!(
         "content-type: application/x-www-form-urlencoded\r\n{}",
         cookies[0]
     );
-    browser.ask("POST /sign-out", &headers, &form).await;
-    assert_eq!(browser.ask("GET /", &cookies[0], "").await.0, 303);
+    browser.request("POST /sign-out", &headers, &form).await;
+    assert_eq!(browser.request("GET /", &cookies[0], "").await.0, 303);
     rig.stop().await;
 
     // If brokers serve everybody, a password proves nothing.
-    let rig = Rig::start().await;
-    let open = Browser::start_with(&rig, settings).await;
-    let (status, answer) = open.ask("GET /cluster.json", basic, "").await;
+    let rig = TestCluster::start().await;
+    let open = ConsoleClient::start_with(&rig, settings).await;
+    let (status, answer) = open.request("GET /cluster.json", basic, "").await;
     assert!(
         status == 503 && answer.contains("authenticationEnabled"),
         "{answer}"

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// Checks the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page, or replaces it.
-pub(crate) fn holds(page: &str, name: &str, expected: &str) {
+pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .join(page);
@@ -49,7 +49,7 @@ fn the_readme_names_every_request_that_answers_3() {
     for (part, entries) in by_part {
         let _ = writeln!(list, "| {part} | {} |", entries.join(", "));
     }
-    holds("README.md", "answered with 3", &list);
+    assert_section("README.md", "answered with 3", &list);
 }
 
 /// Adds a row for each value of the chart, with its default.
@@ -93,7 +93,7 @@ fn the_page_of_the_chart_has_every_value() {
     }
     let mut table = String::from("| Value | Default | Meaning |\n|---|---|---|\n");
     value_rows("", &schema, &values, &mut table);
-    holds("charts/rocketcluster-operator/README.md", "values", &table);
+    assert_section("charts/rocketcluster-operator/README.md", "values", &table);
 }
 
 /// The pages of the documentation, by their paths below `docs`.

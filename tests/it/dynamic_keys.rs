@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use broker::config::{Change, KEYS};
+use broker::config::{KEYS, KeyMutability};
 
 /// `defaultTopicQueueNums` → `default_topic_queue_nums`.
 fn field(key: &str) -> String {
@@ -38,7 +38,7 @@ fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
     assert!(files.len() > 30);
     let dynamic: Vec<String> = KEYS
         .iter()
-        .filter(|key| key.change == Change::Dynamic)
+        .filter(|key| key.change == KeyMutability::Dynamic)
         .map(|key| field(key.name))
         .collect();
     assert!(dynamic.contains(&"max_message_size".to_owned()));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use broker::config::BrokerConfig;
 use operator_core::api::RocketCluster;
-use operator_core::validate::{Defaults, validate};
+use operator_core::validate::{OperatorDefaults, validate};
 
 fn example(name: &str) -> RocketCluster {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -19,7 +19,7 @@ fn example(name: &str) -> RocketCluster {
 }
 
 fn rendered(name: &str) -> Vec<(String, String)> {
-    let valid = validate(&example(name), &Defaults::default()).unwrap();
+    let valid = validate(&example(name), &OperatorDefaults::default()).unwrap();
     let objects = operator_core::build::build(&valid);
     objects
         .config_maps

@@ -14,9 +14,9 @@ use protocol::{json, request_code as code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::Value;
 
-use crate::rig::{PATIENCE, Rig};
+use crate::test_cluster::{TIMEOUT, TestCluster};
 
-struct Exchange {
+struct RecordedExchange {
     place: String,
     code: i32,
     to_name_server: bool,
@@ -34,7 +34,7 @@ fn command(hex: &str) -> RemotingCommand {
 }
 
 /// The recorded requests, without those that servers sent to clients.
-fn exchanges() -> Vec<Exchange> {
+fn exchanges() -> Vec<RecordedExchange> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../crates/protocol/tests/fixtures/frames.jsonl.gz");
     let mut text = String::new();
@@ -45,7 +45,7 @@ fn exchanges() -> Vec<Exchange> {
         .enumerate()
         .map(|(number, line)| (number, serde_json::from_str::<Value>(line).unwrap()))
         .filter(|(_, line)| line["to"] != "client")
-        .map(|(number, line)| Exchange {
+        .map(|(number, line)| RecordedExchange {
             place: format!(
                 "line {} {} of {} to {}",
                 number + 1,
@@ -103,7 +103,7 @@ const POPS: &[i32] = &[
 ];
 
 /// Cases in which our answer has another code than the recorded one on purpose.
-fn differs_on_purpose(exchange: &Exchange, ours: i32, recorded: i32) -> bool {
+fn differs_on_purpose(exchange: &RecordedExchange, ours: i32, recorded: i32) -> bool {
     match (exchange.code, recorded, ours) {
         // Upstream 5.x has a code of its own for an invalid parameter; 4.9 uses the general error.
         (_, 1, 29) => exchange.server.starts_with("4."),
@@ -161,7 +161,7 @@ fn names(command: &RemotingCommand) -> BTreeSet<String> {
 
 /// The order of requests: those that create topics, groups, clients and messages come first, and those that delete them
 /// last.
-fn turn(code: i32) -> u8 {
+fn replay_order(code: i32) -> u8 {
     match code {
         code::UPDATE_AND_CREATE_TOPIC | code::UPDATE_AND_CREATE_TOPIC_LIST => 0,
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
@@ -182,14 +182,14 @@ fn turn(code: i32) -> u8 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recorded_requests_get_answers_of_the_recorded_shape() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let client = RemotingClient::new(ClientConfig::default());
     // The broker may send requests to the recorded consumer over this connection; it does not support them.
     client.set_handler(|_, request| Some(RemotingCommand::not_supported(request.code)));
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();
     let mut all = exchanges();
-    all.sort_by_key(|exchange| turn(exchange.code));
+    all.sort_by_key(|exchange| replay_order(exchange.code));
     let (mut compared, mut wrong) = (0, Vec::new());
     for exchange in &all {
         let address = if exchange.to_name_server {
@@ -207,10 +207,10 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             // A request with an answer follows, so that this one has been handled.
             client.oneway(address, request).await.unwrap();
             client
-                .invoke(address, RemotingCommand::request(9999), PATIENCE)
+                .invoke(address, RemotingCommand::request(9999), TIMEOUT)
                 .await
         } else {
-            client.invoke(address, request, PATIENCE).await
+            client.invoke(address, request, TIMEOUT).await
         };
         let place = &exchange.place;
         let ours = answer.unwrap_or_else(|error| panic!("{place}: {error}"));

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod admin;
-mod arrows;
 mod backup;
 mod bad_input;
 mod compose;
@@ -11,8 +10,9 @@ mod docs;
 mod dynamic_keys;
 mod examples;
 mod frames;
+mod layers;
 mod monitoring;
 mod operator;
 mod replication;
-mod rig;
 mod routes;
+mod test_cluster;

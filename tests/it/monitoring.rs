@@ -9,8 +9,8 @@ use broker::Broker;
 use broker::config::BrokerRole;
 use serde_json::Value;
 
-use super::docs::holds;
-use super::rig::{Rig, broker_config};
+use super::docs::assert_section;
+use super::test_cluster::{TestCluster, broker_config};
 
 fn file(path: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -22,10 +22,10 @@ fn file(path: &str) -> String {
 const MONITORING: &str = "charts/rocketcluster-operator/files/monitoring";
 
 /// What `/metrics` says about each metric: its type and its description.
-type Described = BTreeMap<String, (String, String)>;
+type MetricDescriptions = BTreeMap<String, (String, String)>;
 
-fn described(metrics: &str) -> Described {
-    let mut all = Described::new();
+fn parse_descriptions(metrics: &str) -> MetricDescriptions {
+    let mut all = MetricDescriptions::new();
     for line in metrics.lines() {
         let mut words = line.splitn(4, ' ');
         if let (Some("#"), Some(kind), Some(name), Some(text)) =
@@ -56,8 +56,8 @@ fn free_port() -> u16 {
 }
 
 /// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and the sidecar for backups.
-async fn all_metrics() -> Vec<(&'static str, Described)> {
-    let rig = Rig::start().await;
+async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
+    let rig = TestCluster::start().await;
     let folder = tempfile::tempdir().unwrap();
     let of = async |change: &dyn Fn(&mut broker::BrokerConfig)| {
         let mut config = broker_config(&rig.name_server, folder.path());
@@ -65,9 +65,9 @@ async fn all_metrics() -> Vec<(&'static str, Described)> {
         let broker = Broker::start(config.validate().unwrap()).await.unwrap();
         let metrics = broker.metrics();
         broker.shutdown().await;
-        described(&metrics)
+        parse_descriptions(&metrics)
     };
-    let mut brokers = described(&rig.broker.metrics());
+    let mut brokers = parse_descriptions(&rig.broker.metrics());
     brokers.extend(
         of(&|config| {
             config.broker_role = BrokerRole::Slave;
@@ -85,19 +85,19 @@ async fn all_metrics() -> Vec<(&'static str, Described)> {
         })
         .await,
     );
-    let name_server = described(&rig.name_server.metrics());
+    let name_server = parse_descriptions(&rig.name_server.metrics());
     rig.stop().await;
 
-    let operator = operator::metrics::Metrics::default();
-    operator.seen("shop", "demo", &[]);
-    operator.failed("Kubernetes");
+    let operator = operator::metrics::OperatorMetrics::default();
+    operator.set_conditions("shop", "demo", &[]);
+    operator.record_failure("Kubernetes");
     vec![
         ("broker", brokers),
         ("name server", name_server),
-        ("operator", described(&operator.text())),
+        ("operator", parse_descriptions(&operator.text())),
         (
             "sidecar for backups",
-            described(&rocketctl::backup_metrics()),
+            parse_descriptions(&rocketctl::backup_metrics()),
         ),
     ]
 }
@@ -181,7 +181,7 @@ async fn alerts_and_dashboards_use_metrics_that_exist() {
             let _ = writeln!(table, "| `{name}` | {kind} | {help} |");
         }
     }
-    holds("docs/monitoring.md", "metrics", &table);
+    assert_section("docs/monitoring.md", "metrics", &table);
 }
 
 #[test]

@@ -2,28 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use admin::{Admin, send_to};
+use admin::{AdminClient, send_to};
 use broker::Broker;
-use broker::config::{BrokerConfig, BrokerRole, Source};
+use broker::config::{BrokerConfig, BrokerRole, ConfigSource};
 use namesrv::{NameServer, NamesrvConfig};
 use operator::controller::topics;
-use operator::inspect::{BrokerTarget, Copies, Inspect, NameServerTarget, Request, Wire};
-use operator_core::plan::scaling::CopyTables;
-use operator_core::plan::{Replication, ServerReport};
+use operator::inspect::{
+    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
+};
+use operator_core::plan::scaling::MetadataCopy;
+use operator_core::plan::{ReplicationStatus, ServerReport};
 use operator_core::security;
-use operator_core::topics::{BrokerGroup, Change, Declaration, Declared as _, Kind, plan};
-use operator_core::validate::{Defaults, validate};
+use operator_core::topics::{
+    BrokerGroupMetadata, DesiredMetadata, MetadataChange, MetadataKind, MetadataResource as _, plan,
+};
+use operator_core::validate::{OperatorDefaults, validate};
 use protocol::RemotingCommand;
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::request_code;
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::json;
 
-use crate::rig::{PATIENCE, Rig, broker_config};
+use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let folder = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         broker_id: 1,
@@ -37,11 +41,11 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
         address,
         broker_name: "broker-a".to_owned(),
         broker_id: Some(id),
-        copies: Copies::Slaves,
+        copies: ReplicationQuery::Slaves,
         agent: None,
         advertised_host: String::new(),
     };
-    let request = Request {
+    let request = InspectRequest {
         name_servers: vec![NameServerTarget {
             pod: "namesrv".to_owned(),
             address: rig.name_server.address().to_string(),
@@ -50,21 +54,21 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
             target("master", 0, rig.broker_address()),
             target("slave", 1, slave.state.node.listen_address().to_string()),
         ],
-        ..Request::default()
+        ..InspectRequest::default()
     };
-    let wire = Wire::default();
+    let wire = RemotingAdmin::default();
     let follows = |reports: &BTreeMap<String, ServerReport>| {
         let (Some(master), Some(slave)) = (reports.get("master"), reports.get("slave")) else {
             return false;
         };
-        let sees = matches!(&master.replication, Replication::Master { slaves, .. }
+        let sees = matches!(&master.replication, ReplicationStatus::Master { slaves, .. }
             if slaves.iter().any(|s| s.ip == "127.0.0.1" && s.in_sync));
-        sees && matches!(slave.replication, Replication::Slave { .. })
+        sees && matches!(slave.replication, ReplicationStatus::Slave { .. })
             && master.registered
             && slave.registered
             && slave.not_ready.is_none()
     };
-    let reports = tokio::time::timeout(PATIENCE, async {
+    let reports = tokio::time::timeout(TIMEOUT, async {
         loop {
             let reports = wire.inspect(request.clone()).await;
             if follows(&reports) {
@@ -92,7 +96,7 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
 
     // Without its master a slave is not ready, and reports the reason.
     rig.broker.shutdown().await;
-    let reason = tokio::time::timeout(PATIENCE, async {
+    let reason = tokio::time::timeout(TIMEOUT, async {
         loop {
             let reports = wire.inspect(request.clone()).await;
             if let Some(reason) = reports.get("slave").and_then(|r| r.not_ready.clone()) {
@@ -107,7 +111,7 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let folder = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         broker_name: "broker-b".to_owned(),
@@ -118,7 +122,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         rig.broker_address(),
         second.state.node.listen_address().to_string(),
     );
-    let admin = Admin::new(RemotingClient::new(ClientConfig::default()), "");
+    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
     let topic = TopicConfig::new("orders", 3, 6);
     admin.create_topic(&from, &topic).await.unwrap();
     let group = SubscriptionGroupConfig::new("billing");
@@ -132,12 +136,12 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         address: address.to_owned(),
         broker_name: name.to_owned(),
         broker_id: Some(0),
-        copies: Copies::Slaves,
+        copies: ReplicationQuery::Slaves,
         agent: None,
         advertised_host: String::new(),
         registered_address: None,
     };
-    let request = Request {
+    let request = InspectRequest {
         name_servers: vec![NameServerTarget {
             pod: "namesrv".to_owned(),
             address: rig.name_server.address().to_string(),
@@ -146,9 +150,9 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         inventory: true,
         unread: Some("broker-b".to_owned()),
     };
-    let wire = Wire::default();
+    let wire = RemotingAdmin::default();
     // A master that has just started first reads which messages are delayed and which transactions are open.
-    let told = tokio::time::timeout(PATIENCE, async {
+    let told = tokio::time::timeout(TIMEOUT, async {
         loop {
             let seen = wire.inspect(request.clone()).await;
             let second = seen.get("broker-b");
@@ -172,15 +176,15 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert_eq!(unread.messages(), 0);
     assert!(seen["broker-a"].unread.is_none());
 
-    let tables = CopyTables {
+    let tables = MetadataCopy {
         topics: first.topics.keys().cloned().collect(),
         consumer_groups: first.consumer_groups.clone(),
-        ..CopyTables::default()
+        ..MetadataCopy::default()
     };
     // A group that is offline has read from the first broker.
     let read = admin.update_consumer_offset(&from, "billing", "orders", 0, 0);
     read.await.unwrap();
-    wire.copy_tables(&from, &to, &tables).await.unwrap();
+    wire.copy_metadata(&from, &to, &tables).await.unwrap();
     let seen = wire.inspect(request.clone()).await;
     assert_eq!(has(&seen, "broker-b"), first);
     let queue = MessageQueue::new("orders", "broker-b", 1);
@@ -192,7 +196,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert_eq!(unread.messages(), 1);
     let lists = BTreeMap::from([("orders".to_owned(), "broker-a:3".to_owned())]);
     let name_servers = [rig.name_server.address().to_string()];
-    wire.order_topics(&name_servers, &lists).await.unwrap();
+    wire.set_order_topics(&name_servers, &lists).await.unwrap();
     let seen = wire.inspect(request).await;
     assert_eq!(seen["namesrv"].order_topics, lists);
     second.shutdown().await;
@@ -200,7 +204,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
 }
 
 /// A RocketUser with these fields and a password.
-fn user(mut spec: serde_json::Value) -> Declaration {
+fn user(mut spec: serde_json::Value) -> DesiredMetadata {
     spec["cluster"] = json!("demo");
     let object: operator_core::api::RocketUser = serde_json::from_value(json!({
         "apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketUser", "metadata": {"name": "billing"}, "spec": spec,
@@ -213,7 +217,7 @@ fn user(mut spec: serde_json::Value) -> Declaration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let folder = tempfile::tempdir().unwrap();
     let mut config = BrokerConfig {
         broker_name: "broker-b".to_owned(),
@@ -223,21 +227,28 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     };
     let inner = r#"{"accessKey":"rocketcluster","secretKey":"of-the-brokers"}"#;
     let key = "innerClientAuthenticationCredentials";
-    config.set(Source::Flag("test"), key, inner).unwrap();
+    config.set(ConfigSource::Flag("test"), key, inner).unwrap();
     let strict = Broker::start(config.validate().unwrap()).await.unwrap();
     // Before it is registered, it does not know whether it is the master.
-    rig.until_registered("broker-b").await;
+    rig.wait_until_registered("broker-b").await;
     let address = strict.state.node.listen_address().to_string();
     let client = RemotingClient::new(ClientConfig {
         credentials: Some(std::sync::Arc::new(serde_json::from_str(inner).unwrap())),
         ..ClientConfig::default()
     });
-    let brokers = topics::Brokers::through(&topics::Wire::default(), &client);
+    let brokers =
+        topics::MetadataAdmin::with_client(&topics::RemotingMetadataAdmin::default(), &client);
     let names = ["billing".to_owned()].into();
-    let changes = async |user: &Declaration| -> Vec<Change> {
-        let table = brokers.table(&address, Kind::User, &names).await;
-        let group = BrokerGroup::new("broker-b", table);
-        plan(Kind::User, std::slice::from_ref(user), &[group], &[].into()).changes
+    let changes = async |user: &DesiredMetadata| -> Vec<MetadataChange> {
+        let table = brokers.table(&address, MetadataKind::User, &names).await;
+        let group = BrokerGroupMetadata::new("broker-b", table);
+        plan(
+            MetadataKind::User,
+            std::slice::from_ref(user),
+            &[group],
+            &[].into(),
+        )
+        .changes
     };
     for spec in [
         json!({"publish": ["invoices", "audit-*"], "consume": ["invoices"], "consumerGroups": ["*"]}),
@@ -247,7 +258,10 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     ] {
         let user = user(spec);
         let change = changes(&user).await.remove(0);
-        brokers.change(&address, Kind::User, &change).await.unwrap();
+        brokers
+            .change(&address, MetadataKind::User, &change)
+            .await
+            .unwrap();
         // Otherwise the operator would change the user again and again.
         assert_eq!(changes(&user).await, []);
     }
@@ -261,18 +275,18 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
             credentials: Some(std::sync::Arc::new(credentials)),
             ..ClientConfig::default()
         };
-        Admin::new(RemotingClient::new(config), "")
+        AdminClient::new(RemotingClient::new(config), "")
     };
     let app = signed("billing", "a-long-password");
     let refused = app.broker_config(&address).await.unwrap_err().to_string();
     assert!(refused.contains("has no permission"), "{refused}");
 
     let to = rig.broker_address();
-    let wire = Wire::default().through(&client);
-    wire.copy_tables(&address, &to, &CopyTables::default())
+    let wire = RemotingAdmin::default().with_client(&client);
+    wire.copy_metadata(&address, &to, &MetadataCopy::default())
         .await
         .unwrap();
-    let copy = Admin::new(client, "")
+    let copy = AdminClient::new(client, "")
         .acl(&to, "User:billing")
         .await
         .unwrap();
@@ -291,15 +305,15 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let object = json!({"apiVersion": "rocketcluster.io/v1alpha1", "kind": "RocketCluster", "metadata": {"name": "demo"},
         "spec": {"mode": "2m-2s-async", "security": {"tls": {}}}});
     let object = serde_json::from_value(object).unwrap();
-    let cluster = validate(&object, &Defaults::default()).unwrap();
+    let cluster = validate(&object, &OperatorDefaults::default()).unwrap();
     let now = std::time::UNIX_EPOCH
         .elapsed()
         .unwrap()
         .as_secs()
         .try_into()
         .unwrap();
-    let authority = security::authority("demo", now).unwrap();
-    let secret = security::certificate(&cluster, &authority, now).unwrap();
+    let authority = security::generate_ca("demo", now).unwrap();
+    let secret = security::issue_certificate(&cluster, &authority, now).unwrap();
     let folder = tempfile::tempdir().unwrap();
     for (file, text) in secret {
         std::fs::write(folder.path().join(file), text).unwrap();
@@ -318,7 +332,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let here = folder.path().to_str().unwrap();
     let arguments = arguments.map(|text| text.replace("/etc/rocketmq-tls", here).into());
     let program = std::iter::once("mqbroker".into());
-    let options = config::start_line::read(program.chain(arguments), |_| None)
+    let options = config::jvm_args::read(program.chain(arguments), |_| None)
         .unwrap()
         .properties
         .tls();
@@ -348,7 +362,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
     let slave = start(1, BrokerRole::Slave).await;
     let address = master.state.node.listen_address().to_string();
     // Clients need neither TLS nor a certificate.
-    let admin = Admin::new(RemotingClient::new(ClientConfig::default()), "");
+    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
     let follows = async {
         loop {
             let status = admin.ha_status(&address).await.unwrap();
@@ -357,11 +371,11 @@ async fn servers_know_each_other_by_the_operators_certificates() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, follows).await.unwrap();
+    tokio::time::timeout(TIMEOUT, follows).await.unwrap();
 
     let request = RemotingCommand::request(request_code::REGISTER_BROKER);
     let address = name_server.address().to_string();
-    let answer = admin.client().invoke(&address, request, PATIENCE);
+    let answer = admin.client().invoke(&address, request, TIMEOUT);
     let remark = answer.await.unwrap().remark.unwrap_or_default();
     assert!(remark.contains("needs a client certificate"), "{remark}");
     slave.shutdown().await;

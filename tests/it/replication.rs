@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use broker::config::BrokerRole;
 use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
-use fault_proxy::{Direction, Faults, Proxy};
+use fault_proxy::{Direction, FaultProxy, NetworkFaults};
 use protocol::RemotingCommand;
 use protocol::{request_code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use store::{Clock, SystemClock};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const TOPIC: &str = "T";
 const QUEUES: i32 = 2;
@@ -29,37 +29,37 @@ const SENDERS: usize = 4;
 
 /// A clock that the test can set.
 #[derive(Default)]
-struct Adjustable(AtomicI64);
+struct AdjustableClock(AtomicI64);
 
-impl Clock for Adjustable {
+impl Clock for AdjustableClock {
     fn now_ms(&self) -> i64 {
         SystemClock.now_ms() + self.0.load(Ordering::Relaxed)
     }
 }
 
-struct Pair {
+struct MasterSlavePair {
     master: Arc<Broker>,
     slave: Arc<Broker>,
     /// Proxies for the master's replication port and main port. Only the slave uses them.
-    stream: Proxy,
-    main: Proxy,
-    clock: Arc<Adjustable>,
+    stream: FaultProxy,
+    main: FaultProxy,
+    clock: Arc<AdjustableClock>,
     client: RemotingClient,
     _folder: tempfile::TempDir,
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "never: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-impl Pair {
+impl MasterSlavePair {
     async fn start(role: BrokerRole) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let clock = Arc::new(Adjustable::default());
+        let clock = Arc::new(AdjustableClock::default());
         let config = |role: BrokerRole, id: i64| BrokerConfig {
             broker_name: "g".to_owned(),
             broker_role: role,
@@ -90,7 +90,7 @@ impl Pair {
         let slave = start(config(BrokerRole::Slave, 1)).await;
         let behind = async |address: &str| {
             let address: SocketAddr = address.parse().unwrap();
-            Proxy::start(HOST, address).await.unwrap()
+            FaultProxy::start(HOST, address).await.unwrap()
         };
         let stream = behind(master.state.node.ha_address()).await;
         let main = behind(master.state.node.address()).await;
@@ -109,8 +109,11 @@ impl Pair {
             client: RemotingClient::new(ClientConfig::default()),
             _folder: folder,
         };
-        until("the slave follows", || pair.has_slave()).await;
-        until("the tables", || pair.slave.state.copies.master_answers()).await;
+        wait_until("the slave follows", || pair.has_slave()).await;
+        wait_until("the tables", || {
+            pair.slave.state.copies.is_master_reachable()
+        })
+        .await;
         pair
     }
 
@@ -134,13 +137,13 @@ impl Pair {
     }
 
     /// Waits until the slave has everything, and checks that both have the acknowledged messages.
-    async fn agree(&self, acknowledged: &Acknowledged) {
-        until("the slave has everything", || {
+    async fn assert_replicated(&self, acknowledged: &AckedMessages) {
+        wait_until("the slave has everything", || {
             self.master.state.store.written() == self.slave.state.store.written()
                 && self.slave.state.store.confirm_offset() == self.slave.state.store.written()
         })
         .await;
-        until("the topics", || {
+        wait_until("the topics", || {
             self.slave.state.metadata.topics.get(TOPIC).is_some()
         })
         .await;
@@ -149,7 +152,7 @@ impl Pair {
         self.slave
             .state
             .update_config(|c| c.slave_read_enable = true);
-        let admin = Admin::new(self.client.clone(), "");
+        let admin = AdminClient::new(self.client.clone(), "");
         for broker in [&self.master, &self.slave] {
             let mut found = BTreeMap::new();
             for queue in 0..QUEUES {
@@ -179,7 +182,7 @@ impl Pair {
     }
 }
 
-type Acknowledged = BTreeMap<String, (i32, i64)>;
+type AckedMessages = BTreeMap<String, (i32, i64)>;
 
 async fn send(client: &RemotingClient, address: &str, body: &str) -> RemotingCommand {
     let command = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
@@ -192,7 +195,7 @@ async fn send(client: &RemotingClient, address: &str, body: &str) -> RemotingCom
         .with_ext("g", "1700000000000")
         .with_ext("h", "0")
         .with_body(body.as_bytes().to_vec());
-    client.invoke(address, command, PATIENCE).await.unwrap()
+    client.invoke(address, command, TIMEOUT).await.unwrap()
 }
 
 fn log(broker: &Broker) -> Vec<u8> {
@@ -211,7 +214,7 @@ fn log(broker: &Broker) -> Vec<u8> {
     out
 }
 
-fn place(answer: &RemotingCommand) -> (i32, i64) {
+fn queue_position(answer: &RemotingCommand) -> (i32, i64) {
     let field = |name: &str| answer.ext(name).unwrap().parse::<i64>().unwrap();
     (
         i32::try_from(field("queueId")).unwrap(),
@@ -220,16 +223,16 @@ fn place(answer: &RemotingCommand) -> (i32, i64) {
 }
 
 /// Senders that run until they are stopped, and the messages that were acknowledged with code 0.
-struct Load {
+struct LoadGenerator {
     stop: Arc<AtomicBool>,
-    acknowledged: Arc<Mutex<Acknowledged>>,
+    acknowledged: Arc<Mutex<AckedMessages>>,
     tasks: Vec<tokio::task::JoinHandle<BTreeMap<i32, u32>>>,
 }
 
-impl Load {
-    fn start(pair: &Pair) -> Self {
+impl LoadGenerator {
+    fn start(pair: &MasterSlavePair) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::<Mutex<Acknowledged>>::default();
+        let acknowledged = Arc::<Mutex<AckedMessages>>::default();
         let task = |sender: usize| {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             let (client, address) = (
@@ -246,7 +249,10 @@ impl Load {
                     let answer = send(&client, &address, &body).await;
                     *codes.entry(answer.code).or_default() += 1;
                     if answer.code == response_code::SUCCESS {
-                        acknowledged.lock().unwrap().insert(body, place(&answer));
+                        acknowledged
+                            .lock()
+                            .unwrap()
+                            .insert(body, queue_position(&answer));
                     }
                     // These are enough messages for many chunks, and few enough for a slow machine.
                     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -263,7 +269,7 @@ impl Load {
     }
 
     /// The acknowledged messages, and how often each code was returned.
-    async fn end(self) -> (Acknowledged, BTreeMap<i32, u32>) {
+    async fn end(self) -> (AckedMessages, BTreeMap<i32, u32>) {
         self.stop.store(true, Ordering::Relaxed);
         let mut codes = BTreeMap::new();
         for task in self.tasks {
@@ -278,53 +284,53 @@ impl Load {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
-    let pair = Pair::start(BrokerRole::SyncMaster).await;
-    let mut acknowledged = Acknowledged::new();
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
+    let mut acknowledged = AckedMessages::new();
     let first = pair.send("first").await;
     assert_eq!(first.code, response_code::SUCCESS);
-    acknowledged.insert("first".to_owned(), place(&first));
+    acknowledged.insert("first".to_owned(), queue_position(&first));
     pair.partition();
     let begun = Instant::now();
     let answer = pair.send("nobody answers").await;
     assert_eq!(answer.code, response_code::FLUSH_SLAVE_TIMEOUT);
     assert!(begun.elapsed() >= Duration::from_millis(SLAVE_TIMEOUT_MS.unsigned_abs().into()));
-    until("the silent slave is given up", || !pair.has_slave()).await;
+    wait_until("the silent slave is given up", || !pair.has_slave()).await;
     let answer = pair.send("nobody is there").await;
     assert_eq!(answer.code, response_code::SLAVE_NOT_AVAILABLE);
     pair.heal();
-    until("it is back", || pair.has_slave()).await;
+    wait_until("it is back", || pair.has_slave()).await;
     let last = pair.send("last").await;
     assert_eq!(last.code, response_code::SUCCESS, "{:?}", last.remark);
-    acknowledged.insert("last".to_owned(), place(&last));
-    pair.agree(&acknowledged).await;
+    acknowledged.insert("last".to_owned(), queue_position(&last));
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
-    let pair = Pair::start(BrokerRole::AsyncMaster).await;
-    let mut acknowledged = Acknowledged::new();
+    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster).await;
+    let mut acknowledged = AckedMessages::new();
     pair.partition();
     for n in 0..50 {
         let body = format!("{n}");
         let answer = pair.send(&body).await;
         assert_eq!(answer.code, response_code::SUCCESS);
-        acknowledged.insert(body, place(&answer));
+        acknowledged.insert(body, queue_position(&answer));
     }
     pair.heal();
-    pair.agree(&acknowledged).await;
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_lost() {
-    let pair = Pair::start(BrokerRole::SyncMaster).await;
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
     // Registers the topic first, so that this is not part of the measured time.
     pair.send("first").await;
     let delay = Duration::from_millis(40);
-    pair.stream.set_both(Faults {
+    pair.stream.set_both(NetworkFaults {
         delay,
-        ..Faults::default()
+        ..NetworkFaults::default()
     });
     let begun = Instant::now();
     let sends = (0..64).map(|n| {
@@ -335,84 +341,84 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
         tokio::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
     });
     let sends: Vec<_> = sends.collect();
-    let mut acknowledged = Acknowledged::new();
+    let mut acknowledged = AckedMessages::new();
     for (n, answer) in sends.into_iter().enumerate() {
         let answer = answer.await.unwrap();
         assert_eq!(answer.code, response_code::SUCCESS);
-        acknowledged.insert(format!("long-{n}"), place(&answer));
+        acknowledged.insert(format!("long-{n}"), queue_position(&answer));
     }
     let took = begun.elapsed();
     assert!(took >= delay * 2, "a copy takes a round trip: {took:?}");
     assert!(took < delay * 2 * 16, "one after the other: {took:?}");
 
-    pair.stream.set_both(Faults {
+    pair.stream.set_both(NetworkFaults {
         bytes_per_second: 100_000,
-        ..Faults::default()
+        ..NetworkFaults::default()
     });
     for n in 0..20 {
         let body = format!("narrow-{n}-{}", "w".repeat(2_000));
         let answer = pair.send(&body).await;
         assert_eq!(answer.code, response_code::SUCCESS, "{n}");
-        acknowledged.insert(body, place(&answer));
+        acknowledged.insert(body, queue_position(&answer));
     }
-    pair.agree(&acknowledged).await;
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_hear() {
     for direction in [Direction::ToServer, Direction::ToClient] {
-        let pair = Pair::start(BrokerRole::SyncMaster).await;
+        let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
         assert_eq!(pair.send("first").await.code, response_code::SUCCESS);
         pair.stream.set(
             direction,
-            Faults {
+            NetworkFaults {
                 hold: true,
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         let code = pair.send("one way").await.code;
         assert_eq!(code, response_code::FLUSH_SLAVE_TIMEOUT, "{direction:?}");
         pair.heal();
-        until("it is back", || pair.has_slave()).await;
+        wait_until("it is back", || pair.has_slave()).await;
         let last = pair.send("last").await;
         assert_eq!(last.code, response_code::SUCCESS, "{direction:?}");
-        let acknowledged = Acknowledged::from([("last".to_owned(), place(&last))]);
-        pair.agree(&acknowledged).await;
+        let acknowledged = AckedMessages::from([("last".to_owned(), queue_position(&last))]);
+        pair.assert_replicated(&acknowledged).await;
         pair.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
-    let pair = Pair::start(BrokerRole::AsyncMaster).await;
-    let load = Load::start(&pair);
+    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster).await;
+    let load = LoadGenerator::start(&pair);
     // The connection is cut within the header, at its end, within the first message, within a later one, and within a
     // later chunk.
     for tear_after in [1, 8, 12, 13, 40, 777, 33_333] {
         let before = pair.stream.connections();
         pair.stream.set(
             Direction::ToClient,
-            Faults {
+            NetworkFaults {
                 tear_after: Some(tear_after),
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         pair.stream.drop_connections();
-        until("torn again", || pair.stream.connections() > before + 1).await;
+        wait_until("torn again", || pair.stream.connections() > before + 1).await;
         pair.heal();
-        until("the slave follows", || pair.has_slave()).await;
+        wait_until("the slave follows", || pair.has_slave()).await;
     }
     let (acknowledged, codes) = load.end().await;
     assert_eq!(codes.len(), 1, "{codes:?}");
-    pair.agree(&acknowledged).await;
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
 
 /// A random generator (xorshift) for the faults.
-struct Draw(u64);
+struct Rng(u64);
 
-impl Draw {
+impl Rng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -420,8 +426,8 @@ impl Draw {
         self.0 % limit
     }
 
-    fn faults(&mut self) -> Faults {
-        let mut faults = Faults::default();
+    fn faults(&mut self) -> NetworkFaults {
+        let mut faults = NetworkFaults::default();
         match self.below(5) {
             0 => faults.delay = Duration::from_millis(self.below(80)),
             1 => faults.bytes_per_second = 20_000 + self.below(500_000),
@@ -433,14 +439,14 @@ impl Draw {
     }
 }
 
-async fn storm(role: BrokerRole) {
+async fn run_random_faults(role: BrokerRole) {
     let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
     let seconds = number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(3);
     let seed = number("ROCKETCLUSTER_SEED").unwrap_or_else(|| SystemClock.now_ms().unsigned_abs());
     println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Draw(seed | 1);
-    let pair = Pair::start(role).await;
-    let load = Load::start(&pair);
+    let mut draw = Rng(seed | 1);
+    let pair = MasterSlavePair::start(role).await;
+    let load = LoadGenerator::start(&pair);
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
         for proxy in [&pair.stream, &pair.main] {
@@ -453,7 +459,7 @@ async fn storm(role: BrokerRole) {
         tokio::time::sleep(Duration::from_millis(50 + draw.below(400))).await;
     }
     pair.heal();
-    until("the slave follows", || pair.has_slave()).await;
+    wait_until("the slave follows", || pair.has_slave()).await;
     let (acknowledged, codes) = load.end().await;
     println!(
         "{role:?}: {} acknowledged, answers {codes:?}, {} connections",
@@ -461,25 +467,25 @@ async fn storm(role: BrokerRole) {
         pair.stream.connections()
     );
     assert!(!acknowledged.is_empty());
-    pair.agree(&acknowledged).await;
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_storm_of_faults_under_a_synchronous_master_loses_nothing() {
-    storm(BrokerRole::SyncMaster).await;
+    run_random_faults(BrokerRole::SyncMaster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_storm_of_faults_under_an_asynchronous_master_loses_nothing() {
-    storm(BrokerRole::AsyncMaster).await;
+    run_random_faults(BrokerRole::AsyncMaster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
     const HOUR_MS: i64 = 3_600_000;
-    let pair = Pair::start(BrokerRole::SyncMaster).await;
-    let mut acknowledged = Acknowledged::new();
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
+    let mut acknowledged = AckedMessages::new();
     for (n, step) in [2 * HOUR_MS, -HOUR_MS, 0].into_iter().enumerate() {
         pair.clock.0.store(step, Ordering::Relaxed);
         for m in 0..20 {
@@ -487,11 +493,11 @@ async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
             let begun = Instant::now();
             let answer = pair.send(&body).await;
             assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-            assert!(begun.elapsed() < PATIENCE / 4);
-            acknowledged.insert(body, place(&answer));
+            assert!(begun.elapsed() < TIMEOUT / 4);
+            acknowledged.insert(body, queue_position(&answer));
         }
-        assert!(pair.has_slave() && pair.slave.state.copies.master_answers());
+        assert!(pair.has_slave() && pair.slave.state.copies.is_master_reachable());
     }
-    pair.agree(&acknowledged).await;
+    pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }

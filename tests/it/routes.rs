@@ -4,18 +4,18 @@ use protocol::RemotingCommand;
 use protocol::header::SendMessageRequestHeaderV2;
 use protocol::{request_code, response_code};
 
-use crate::rig::Rig;
+use crate::test_cluster::TestCluster;
 
 const TOPICS: usize = 30;
 
-async fn brokers_of(rig: &Rig, topic: &str) -> usize {
+async fn brokers_of(rig: &TestCluster, topic: &str) -> usize {
     let route = rig.admin.topic_route(topic).await.unwrap();
     route.map_or(0, |route| route.broker_datas.len())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_send_that_creates_a_topic_is_answered_when_the_topic_has_a_route() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     for n in 0..TOPICS {
         let topic = format!("made-by-send-{n}");
         let header = SendMessageRequestHeaderV2 {
@@ -26,7 +26,7 @@ async fn a_send_that_creates_a_topic_is_answered_when_the_topic_has_a_route() {
             ..Default::default()
         };
         let answer = rig
-            .ask_broker(
+            .invoke_broker(
                 RemotingCommand::request(request_code::SEND_MESSAGE_V2)
                     .with_header(&header)
                     .with_body("body"),
@@ -40,11 +40,11 @@ async fn a_send_that_creates_a_topic_is_answered_when_the_topic_has_a_route() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_that_was_created_has_a_route() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     for n in 0..TOPICS {
         let topic = format!("made-by-request-{n}");
         let answer = rig
-            .ask_broker(
+            .invoke_broker(
                 RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
                     .with_ext("topic", topic.as_str())
                     .with_ext("defaultTopic", "TBW102")

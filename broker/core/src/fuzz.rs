@@ -1,29 +1,37 @@
 //! Reads random bytes as data about popped messages. The fuzzer in `tests/fuzz/` calls these functions without limit, the tests
 //! below a limited number of times.
 
-use crate::leases::handle::Handle;
-use crate::leases::queue::Queue;
-use crate::leases::record::{self, Writer};
+use crate::leases::handle::ReceiptHandle;
+use crate::leases::queue::QueueLeases;
+use crate::leases::record::{self, LeaseRecordWriter};
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    if let Ok(handle) = text.parse::<Handle>() {
+    if let Ok(handle) = text.parse::<ReceiptHandle>() {
         assert_eq!(handle.to_string().parse(), Ok(handle));
     }
 }
 
 /// What a record of leases contains can be carried out, and is written in the same form again.
 pub fn leases(bytes: &[u8]) {
-    let (mut queue, mut writer, mut changes) = (Queue::default(), Writer::default(), Vec::new());
+    let (mut queue, mut writer, mut changes) = (
+        QueueLeases::default(),
+        LeaseRecordWriter::default(),
+        Vec::new(),
+    );
     let whole = record::read(bytes, |group, topic, id, change| {
         queue.apply(&change);
         writer.push(group, topic, id, &change);
         changes.push((group.to_owned(), topic.to_owned(), id, change));
     });
-    let _ = (queue.floor(), queue.messages(), queue.expired(i64::MAX, 99));
+    let _ = (
+        queue.committable_offset(),
+        queue.messages(),
+        queue.expired(i64::MAX, 99),
+    );
     if whole.is_err() || changes.is_empty() {
         return;
     }

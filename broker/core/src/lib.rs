@@ -21,11 +21,11 @@ pub mod fuzz;
 
 pub use client::rebalance_lock;
 pub use metadata::{
-    agreement, config_file, merge, offset, request_mode, subscription, topic, users,
+    committer, config_file, merge, offset, request_mode, subscription, topic, users,
 };
 pub use node::{config, metrics, registrar, role, stats};
-pub use state::State;
+pub use state::BrokerState;
 pub use waiting::{
-    ack, acting, cold_reads, copies, delivery, filter, half_messages, leases, link, longpolling,
-    replicas, schedule, sql92, timers,
+    ack, acting_state, cold_reads, delivery, filter, ha_client, half_messages, leases, longpolling,
+    metadata_sync, replicas, schedule, sql92, timers,
 };

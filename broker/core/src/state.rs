@@ -8,29 +8,29 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
-use store::{Store, Watermarks};
+use store::{MessageStore, Watermarks};
 use tokio::sync::Semaphore;
 
-use crate::ack::{AckTable, AnswerWriter, Level};
-use crate::acting::Acting;
-use crate::agreement::{Agreement, InDoubt, Moment};
+use crate::ack::{AckLevel, AckTable, SendResponseEncoder};
+use crate::acting_state::ActingMasterState;
 use crate::client::rebalance_lock::RebalanceLockManager;
-use crate::client::{Connections, ConsumerManager, ProducerManager, Routes};
-use crate::cold_reads::ColdReads;
+use crate::client::{ClientConnectionTable, ConsumerManager, ProducerManager, TopicRouteCache};
+use crate::cold_reads::ColdReadLimiter;
+use crate::committer::{CommitUnknown, MetadataCommitter, MetadataVersion};
 use crate::config::BrokerConfig;
-use crate::config_file::Saver;
-use crate::copies::Copies;
-use crate::filter::Expressions;
-use crate::half_messages::HalfMessages;
-use crate::leases::Leases;
-use crate::link::Link;
+use crate::config_file::ConfigFileWriter;
+use crate::filter::SqlExpressionCache;
+use crate::ha_client::HaClientState;
+use crate::half_messages::HalfMessageTable;
+use crate::leases::PopLeaseTable;
 use crate::longpolling::PullRequestHoldService;
+use crate::metadata_sync::MetadataSyncState;
 use crate::node::store_config::store_config;
-use crate::node::{Node, Phase};
+use crate::node::{BrokerNode, LifecyclePhase};
 use crate::offset::ConsumerOffsetManager;
-use crate::replicas::Replicas;
+use crate::replicas::SlaveReplicaSet;
 use crate::request_mode::MessageRequestModeManager;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::schedule::ScheduleMessageService;
 use crate::subscription::SubscriptionGroupManager;
 use crate::timers::TimerMessageService;
@@ -50,52 +50,52 @@ const MAX_REQUEST_BYTES_IN_FLIGHT: usize = 64 * 1024 * 1024;
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that the parts of a broker share: data and handles.
-pub struct State {
+pub struct BrokerState {
     /// The broker itself: settings, role, statistics.
-    pub node: Node,
+    pub node: BrokerNode,
     /// The log.
-    pub store: Arc<Store>,
+    pub store: Arc<MessageStore>,
     /// Topics, groups and offsets.
-    pub metadata: Metadata,
+    pub metadata: BrokerMetadata,
     /// Connected clients.
-    pub clients: Clients,
+    pub clients: ClientManagers,
     /// Sends whose answers wait for the log.
     pub acks: AckTable,
     /// Pulls that wait for messages.
     pub held: PullRequestHoldService,
     /// How much consumers read from the old part of the log.
-    pub cold_reads: ColdReads,
+    pub cold_reads: ColdReadLimiter,
     /// SQL92 expressions of consumers.
-    pub expressions: Expressions,
+    pub expressions: SqlExpressionCache,
     /// Delivers delayed messages.
     pub schedule: Arc<ScheduleMessageService>,
     /// Which half messages of transactions are still open.
-    pub half_messages: HalfMessages,
+    pub half_messages: HalfMessageTable,
     /// Messages that consumers have popped.
-    pub leases: Leases,
+    pub leases: PopLeaseTable,
     /// Delivers messages that are due at a time of their own.
     pub timers: Arc<TimerMessageService>,
     /// On a master: how much of the log each slave has.
-    pub replicas: Replicas,
+    pub replicas: SlaveReplicaSet,
     /// On a slave: the connection to its master.
-    pub link: Link,
+    pub link: HaClientState,
     /// On a slave: the state of its copies of the master's tables.
-    pub copies: Copies,
+    pub copies: MetadataSyncState,
     /// On a slave: whether it acts for its master.
-    pub acting: Acting,
+    pub acting: ActingMasterState,
     /// Connections to other masters, for replies to producers that only they know, and for messages that are due while
     /// the master of this group is gone.
     pub masters: RemotingClient,
     /// Routes for clients that ask this broker for them.
-    pub routes: Routes,
+    pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
-    pub pools: Pools,
+    pub pools: RequestPools,
     /// Threads that block until the log is written.
-    written: WrittenWaiters,
+    written: LogWriteWaiters,
 }
 
 /// Topics, groups, offsets and users.
-pub struct Metadata {
+pub struct BrokerMetadata {
     /// Topics.
     pub topics: Arc<TopicConfigManager>,
     /// Consumer groups' settings.
@@ -107,26 +107,26 @@ pub struct Metadata {
     /// Users of 5.3 and their permissions.
     pub users: Arc<UserManager>,
     /// Decides changes of topics, groups and users.
-    pub agreement: Arc<dyn Agreement>,
+    pub agreement: Arc<dyn MetadataCommitter>,
     /// Writes the JSON files.
-    pub saver: Arc<Saver>,
+    pub saver: Arc<ConfigFileWriter>,
 }
 
 /// Connected clients.
 #[derive(Default)]
-pub struct Clients {
+pub struct ClientManagers {
     /// Consumers online.
     pub consumers: ConsumerManager,
     /// Producers online.
     pub producers: ProducerManager,
     /// Connections that have sent a heartbeat.
-    pub connections: Connections,
+    pub connections: ClientConnectionTable,
     /// Locks of ordered consumers.
     pub locks: RebalanceLockManager,
 }
 
 /// Threads and memory for requests that are not served on their connection's task.
-pub struct Pools {
+pub struct RequestPools {
     /// Reads from disk for pulls.
     pub cold_reads: BlockingPool,
     /// Administrative requests that read or write files, or wait for the log.
@@ -135,7 +135,7 @@ pub struct Pools {
     pub in_flight: Arc<Semaphore>,
 }
 
-impl Pools {
+impl RequestPools {
     /// Uses the runtime of the caller.
     pub fn new() -> Self {
         Self {
@@ -146,7 +146,7 @@ impl Pools {
     }
 }
 
-impl Default for Pools {
+impl Default for RequestPools {
     fn default() -> Self {
         Self::new()
     }
@@ -205,85 +205,85 @@ impl BlockingPool {
 }
 
 #[derive(Default)]
-struct WrittenWaiters {
+struct LogWriteWaiters {
     waiting: AtomicUsize,
     lock: Mutex<()>,
     moved: Condvar,
 }
 
-impl WrittenWaiters {
+impl LogWriteWaiters {
     fn wake(&self) {
         let _guard = self.lock.lock();
         self.moved.notify_all();
     }
 }
 
-impl State {
+impl BrokerState {
     /// Creates the state from its parts.
     pub fn new(
-        node: Node,
-        store: Arc<Store>,
-        metadata: Metadata,
+        node: BrokerNode,
+        store: Arc<MessageStore>,
+        metadata: BrokerMetadata,
         acks: AckTable,
         schedule: Arc<ScheduleMessageService>,
         timers: Arc<TimerMessageService>,
     ) -> Self {
         let masters = node.client();
         Self {
-            routes: Routes::new(masters.clone(), &node.settings.raw.namesrv_addr),
+            routes: TopicRouteCache::new(masters.clone(), &node.settings.raw.namesrv_addr),
             node,
             store,
             metadata,
-            clients: Clients::default(),
+            clients: ClientManagers::default(),
             acks,
             held: PullRequestHoldService::default(),
-            cold_reads: ColdReads::default(),
-            expressions: Expressions::default(),
+            cold_reads: ColdReadLimiter::default(),
+            expressions: SqlExpressionCache::default(),
             schedule,
-            half_messages: HalfMessages::default(),
-            leases: Leases::default(),
+            half_messages: HalfMessageTable::default(),
+            leases: PopLeaseTable::default(),
             timers,
-            replicas: Replicas::default(),
-            link: Link::default(),
-            copies: Copies::default(),
-            acting: Acting::default(),
+            replicas: SlaveReplicaSet::default(),
+            link: HaClientState::default(),
+            copies: MetadataSyncState::default(),
+            acting: ActingMasterState::default(),
             masters,
-            pools: Pools::new(),
-            written: WrittenWaiters::default(),
+            pools: RequestPools::new(),
+            written: LogWriteWaiters::default(),
         }
     }
 
     /// Whether changes of topics and groups since then are durable, and the name servers know every topic.
-    pub fn is_settled(&self, since: Moment) -> bool {
-        self.node.registrar.is_settled() && self.metadata.agreement.is_agreed(since)
+    pub fn is_metadata_published(&self, since: MetadataVersion) -> bool {
+        self.node.registrar.is_up_to_date() && self.metadata.agreement.is_committed(since)
     }
 
     /// Waits for the same. If a file cannot be written or a name server does not answer, the wait is short.
-    pub async fn settled(&self, since: Moment) -> Result<(), InDoubt> {
-        let agreed = self.metadata.agreement.agreed(since).await;
-        self.node.registrar.settled().await;
+    pub async fn wait_for_metadata(&self, since: MetadataVersion) -> Result<(), CommitUnknown> {
+        let agreed = self.metadata.agreement.wait_committed(since).await;
+        self.node.registrar.wait_up_to_date().await;
         agreed
     }
 
     /// Deletes the other data of a topic that was removed from the table: leases, offsets,
     /// statistics, queues.
-    pub fn forget_topic(&self, topic: &str) -> Result<(), store::Error> {
+    pub fn purge_topic(&self, topic: &str) -> Result<(), store::StoreError> {
         self.leases
             .remove_queues(|group, popped, id| id.source.topic(group, popped) == topic);
         self.metadata.offsets.remove_topic(topic);
         // After a crash, the old offsets would skip messages of a new topic with this name.
         self.metadata.offsets.persist(&self.metadata.saver);
-        self.node.stats.forget_topic(topic);
+        self.node.stats.remove_topic(topic);
         self.store.delete_topic(topic)
     }
 
     /// The same for a consumer group. Its offsets are deleted only if `offsets` is set.
-    pub fn forget_group(&self, group: &str, offsets: bool) {
+    pub fn purge_group(&self, group: &str, offsets: bool) {
         if offsets {
             self.metadata.offsets.remove_group(group);
             self.metadata.offsets.persist(&self.metadata.saver);
         }
-        self.node.stats.forget_group(group);
+        self.node.stats.remove_group(group);
     }
 
     /// Changes the configuration in memory.
@@ -292,13 +292,13 @@ impl State {
         self.store
             .reconfigure(&store_config(&self.node.settings, &after));
         if after.broker_permission != before.broker_permission {
-            self.node.stats.begin_quiet();
+            self.node.stats.reset_idle_time();
             self.metadata.topics.touch();
         }
-        self.metadata.topics.follow_template(&after);
+        self.metadata.topics.update_auto_create_template(&after);
         if (&after.region_id, after.trace_on) != (&before.region_id, before.trace_on) {
             let host = self.node.store_host();
-            let writer = AnswerWriter::new(host, &after.region_id, after.trace_on);
+            let writer = SendResponseEncoder::new(host, &after.region_id, after.trace_on);
             self.acks.set_writer(writer);
         }
     }
@@ -314,7 +314,7 @@ impl State {
 
     /// Whether the broker accepts sends, or the code and the remark for the answer. The store may still refuse them.
     pub fn accepts_sends(&self) -> Result<(), (i32, String)> {
-        if self.node.phase() != Phase::Running {
+        if self.node.phase() != LifecyclePhase::Running {
             let host = self.node.settings.advertised;
             return Err((
                 response_code::NO_PERMISSION,
@@ -337,20 +337,20 @@ impl State {
     /// The answer to a request that only a master serves. A configured slave answers like upstream's; in a dledger
     /// group the answer says that this member is not the leader.
     pub fn not_master(&self) -> (i32, String) {
-        let role = self.node.role.now();
+        let role = self.node.role.current();
         match role.role {
-            Role::Slave if role.term == 0 => (
+            ReplicaRole::Slave if role.term == 0 => (
                 response_code::SYSTEM_BUSY,
                 "[REJECTREQUEST]system busy, start flow control for a while: this broker is a slave"
                     .to_owned(),
             ),
-            Role::Slave => (
+            ReplicaRole::Slave => (
                 response_code::SERVICE_NOT_AVAILABLE,
                 "service not available now: this broker does not lead its group".to_owned(),
             ),
             _ => (
                 response_code::SERVICE_NOT_AVAILABLE,
-                match self.node.unsettled() {
+                match self.node.catch_up_reason() {
                     Some(reason) => format!("service not available now: {reason}"),
                     None => "service not available now: the group has no master yet".to_owned(),
                 },
@@ -359,17 +359,20 @@ impl State {
     }
 
     /// The position up to which answers of this level can be sent.
-    pub fn reached(&self, level: Level) -> u64 {
-        level.reached(&self.store.watermarks(), self.replicas.mark())
+    pub fn reached(&self, level: AckLevel) -> u64 {
+        level.reached(
+            &self.store.watermarks(),
+            self.replicas.replicated_position(),
+        )
     }
 
     /// Called when a dledger group's log may lose messages that are not committed. Answers all waiting sends with
     /// "outcome unknown".
-    pub fn doubt_what_waits(&self) {
-        self.acks.begin_era();
+    pub fn mark_pending_unknown(&self) {
+        self.acks.begin_epoch();
         self.schedule.roll_back();
-        self.half_messages.forget();
-        self.leases.forget();
+        self.half_messages.invalidate();
+        self.leases.invalidate();
         self.timers.roll_back();
         self.written.wake();
     }
@@ -384,19 +387,19 @@ impl State {
     /// Corrects offsets that are beyond the end of their queues; otherwise consumers and delay levels would skip the
     /// next messages. Call this before the broker accepts messages as a master.
     pub fn correct_offsets(&self) {
-        self.store.take_over();
+        self.store.record_promotion();
         self.schedule.correct_offsets();
         self.timers.correct_offset();
         self.metadata
             .offsets
-            .correct(|topic, queue_id| self.store.known_end(topic, queue_id));
+            .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
     }
 
     /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the store has failed, or
     /// if the outcome has become unknown since `era`.
     pub fn wait_written(&self, end: u64, era: u64) -> bool {
         if self.store.confirm_offset() >= end {
-            return era == self.acks.era();
+            return era == self.acks.epoch();
         }
         let deadline = Instant::now() + INNER_PUT_TIMEOUT;
         self.written.waiting.fetch_add(1, Ordering::SeqCst);
@@ -406,7 +409,7 @@ impl State {
                 break true;
             }
             if self.store.poisoned().is_some()
-                || self.acks.era() != era
+                || self.acks.epoch() != era
                 || self
                     .written
                     .moved
@@ -418,7 +421,7 @@ impl State {
         };
         drop(guard);
         self.written.waiting.fetch_sub(1, Ordering::SeqCst);
-        reached && era == self.acks.era()
+        reached && era == self.acks.epoch()
     }
 
     /// Called when a watermark has moved. Sends the answers that were waiting for it, on this thread or, with
@@ -428,10 +431,13 @@ impl State {
             let state = Arc::clone(self);
             self.pools.blocking.runtime.spawn(async move {
                 let marks = state.store.watermarks();
-                state.acks.release(&marks, state.replicas.mark());
+                state
+                    .acks
+                    .release(&marks, state.replicas.replicated_position());
             });
         } else {
-            self.acks.release(marks, self.replicas.mark());
+            self.acks
+                .release(marks, self.replicas.replicated_position());
         }
         if marks.poisoned {
             let reason = self.store.poisoned();
@@ -444,7 +450,7 @@ impl State {
     }
 }
 
-impl std::fmt::Debug for State {
+impl std::fmt::Debug for BrokerState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("State")
             .field("name", &self.node.name())

@@ -1,5 +1,5 @@
 //! The gRPC interface of RocketMQ 5 (`apache.rocketmq.v2.MessagingService`): its messages ([`message`]), its codes
-//! ([`code`]), and a server for an implementation of [`Service`].
+//! ([`code`]), and a server for an implementation of [`MessagingService`].
 //!
 //! This crate knows no topics and no messages in a log, as `remoting` does not either. The broker implements the service
 //! with the rules that it also uses for remoting clients.
@@ -13,6 +13,6 @@ mod server;
 mod service;
 mod wire;
 
-pub use server::{Limits, serve};
-pub use service::{Caller, Commands, Service, Signed};
-pub use wire::{Failure, Messages};
+pub use server::{GrpcServerLimits, serve};
+pub use service::{CallContext, MessagingService, RequestSignature, TelemetryCommandStream};
+pub use wire::{GrpcError, RequestStream};

@@ -1,4 +1,4 @@
-//! Accepts connections and calls the [`Service`].
+//! Accepts connections and calls the [`MessagingService`].
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::service::{Caller, Service};
-use crate::wire::{self, Answer, Failure, Messages};
+use crate::service::{CallContext, MessagingService};
+use crate::wire::{self, GrpcError, RequestStream, ResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would not help.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Bytes that a client may send before they are read: for one request, and for all of a connection.
 const REQUEST_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
@@ -35,7 +35,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits of a server.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct GrpcServerLimits {
     /// Open connections; further ones are closed at once.
     pub connections: usize,
     /// Requests of a connection at the same time; others wait.
@@ -50,17 +50,17 @@ pub struct Limits {
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
-    limits: Limits,
+    limits: GrpcServerLimits,
     service: Arc<S>,
     stop: CancellationToken,
 ) where
-    S: Service,
+    S: MessagingService,
     A: Fn(TcpStream) -> F,
     F: Future<Output = Option<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut connections = JoinSet::new();
-    let end = End::default();
+    let end = ShutdownSignal::default();
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
@@ -87,7 +87,7 @@ pub async fn serve<S, A, F, IO>(
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a gRPC connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -100,7 +100,7 @@ pub async fn serve<S, A, F, IO>(
 
 /// The end of all connections. Reading the flag is cheaper than asking the token, which a connection does only once before.
 #[derive(Clone, Default)]
-struct End {
+struct ShutdownSignal {
     has_come: Arc<AtomicBool>,
     token: CancellationToken,
 }
@@ -108,29 +108,29 @@ struct End {
 /// Calls of one connection that have just begun. They run in the connection's own task: most of them wait only a moment, and a task
 /// for each would cost more than the call.
 #[derive(Clone, Default)]
-struct Begun(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+struct InlineCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Begun {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineCallExecutor {
     fn execute(&self, call: F) {
         self.0.lock().push(Box::pin(call));
     }
 }
 
-async fn connection<S: Service, IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: IO,
     peer: SocketAddr,
-    limits: Limits,
+    limits: GrpcServerLimits,
     service: Arc<S>,
-    end: End,
+    end: ShutdownSignal,
 ) {
     let answer = service_fn(move |request| {
         let service = Arc::clone(&service);
         async move {
-            let answer = answer(service, peer, limits, request).await;
-            Ok::<_, Infallible>(answer.unwrap_or_else(|failure| Answer::failed(&failure)))
+            let answer = handle_call(service, peer, limits, request).await;
+            Ok::<_, Infallible>(answer.unwrap_or_else(|failure| ResponseBody::failed(&failure)))
         }
     });
-    let begun = Begun::default();
+    let begun = InlineCallExecutor::default();
     let mut builder = http2::Builder::new(begun.clone());
     builder
         .timer(TokioTimer::new())
@@ -168,24 +168,24 @@ async fn connection<S: Service, IO: AsyncRead + AsyncWrite + Unpin + Send + 'sta
 }
 
 /// Serves one call.
-async fn answer<S: Service>(
+async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: SocketAddr,
-    limits: Limits,
+    limits: GrpcServerLimits,
     request: hyper::Request<Incoming>,
-) -> Result<wire::Response, Failure> {
+) -> Result<wire::GrpcResponse, GrpcError> {
     let (head, body) = request.into_parts();
-    let messages = Messages::new(body, limits.request_bytes);
-    let from = Caller::new(&head.headers, peer);
+    let messages = RequestStream::new(body, limits.request_bytes);
+    let from = CallContext::new(&head.headers, peer);
     let path = head.uri.path();
     /// One row for each method with one answer.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match path.strip_prefix(SERVICE).unwrap_or_default() {
-                $($name => Answer::known([service.$method(from, messages.only().await?).await]),)*
-                "ReceiveMessage" => Answer::known(service.receive_message(from, messages.only().await?).await),
-                "Telemetry" => Answer::commands(service.telemetry(from, messages).await?),
-                _ => return Err(Failure::unimplemented(format!("{path} is not served"))),
+                $($name => ResponseBody::from_messages([service.$method(from, messages.single().await?).await]),)*
+                "ReceiveMessage" => ResponseBody::from_messages(service.receive_message(from, messages.single().await?).await),
+                "Telemetry" => ResponseBody::commands(service.telemetry(from, messages).await?),
+                _ => return Err(GrpcError::unimplemented(format!("{path} is not served"))),
             }
         };
     }

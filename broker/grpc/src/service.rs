@@ -7,11 +7,11 @@ use futures::Stream;
 use hyper::HeaderMap;
 
 use crate::message::*;
-use crate::wire::{Failure, Messages};
+use crate::wire::{GrpcError, RequestStream};
 
 /// Who sends a request.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub struct CallContext {
     /// Identifies the client. It is the same in all its requests, on any connection; empty if the client has sent none.
     pub client_id: String,
     /// The name of its language.
@@ -21,12 +21,12 @@ pub struct Caller {
     /// Its address.
     pub peer: SocketAddr,
     /// With which account it has signed the request, if it has.
-    pub signed: Signed,
+    pub signed: RequestSignature,
     /// The time after which it no longer waits for an answer.
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
 }
 
-impl Caller {
+impl CallContext {
     pub(crate) fn new(headers: &HeaderMap, peer: SocketAddr) -> Self {
         let text = |name| {
             let value = headers.get(name).and_then(|value| value.to_str().ok());
@@ -37,15 +37,15 @@ impl Caller {
             language: text("x-mq-language"),
             version: text("x-mq-client-version"),
             peer,
-            signed: Signed::new(&text("authorization"), text("x-mq-date-time")),
-            patience: patience(&text("grpc-timeout")),
+            signed: RequestSignature::new(&text("authorization"), text("x-mq-date-time")),
+            timeout: parse_grpc_timeout(&text("grpc-timeout")),
         }
     }
 }
 
 /// The signature of a request: HMAC-SHA1 with the secret of the account over the text of the header `x-mq-date-time`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Signed {
+pub struct RequestSignature {
     /// The name of the account; empty if the request is not signed.
     pub access_key: String,
     /// What was signed.
@@ -54,7 +54,7 @@ pub struct Signed {
     pub signature: Vec<u8>,
 }
 
-impl Signed {
+impl RequestSignature {
     /// Parses `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region, SignedHeaders=x-mq-date-time, Signature=0A`.
     fn new(authorization: &str, text: String) -> Self {
         let fields = authorization
@@ -70,14 +70,14 @@ impl Signed {
         let access_key = credential.split('/').next().unwrap_or_default();
         Self {
             access_key: access_key.to_owned(),
-            signature: bytes(field("Signature").unwrap_or_default()).unwrap_or_default(),
+            signature: decode_hex(field("Signature").unwrap_or_default()).unwrap_or_default(),
             text,
         }
     }
 }
 
 /// The bytes that hexadecimal digits stand for.
-fn bytes(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let digits: Option<Vec<u32>> = digits.chars().map(|digit| digit.to_digit(16)).collect();
     let pairs = digits?;
     let pairs = pairs.chunks(2);
@@ -90,7 +90,7 @@ fn bytes(digits: &str) -> Option<Vec<u8>> {
 }
 
 /// Parses `grpc-timeout`: at most eight digits and a unit.
-fn patience(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = digits.parse().ok()?;
     Some(match unit {
@@ -105,25 +105,26 @@ fn patience(text: &str) -> Option<Duration> {
 }
 
 /// Commands for a client.
-pub type Commands = Pin<Box<dyn Stream<Item = Result<TelemetryCommand, Failure>> + Send>>;
+pub type TelemetryCommandStream =
+    Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
 /// What a broker does for clients. Errors are part of the answers.
 #[rustfmt::skip]
-pub trait Service: Send + Sync + 'static {
-    fn query_route(&self, from: Caller, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
-    fn query_assignment(&self, from: Caller, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
-    fn heartbeat(&self, from: Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
-    fn notify_client_termination(&self, from: Caller, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
-    fn send_message(&self, from: Caller, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
-    fn receive_message(self: Arc<Self>, from: Caller, request: ReceiveMessageRequest) -> impl Future<Output = Vec<ReceiveMessageResponse>> + Send;
-    fn ack_message(&self, from: Caller, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
-    fn change_invisible_duration(&self, from: Caller, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
-    fn forward_to_dead_letter_queue(&self, from: Caller, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
-    fn end_transaction(&self, from: Caller, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
-    fn recall_message(&self, from: Caller, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
+pub trait MessagingService: Send + Sync + 'static {
+    fn query_route(&self, from: CallContext, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
+    fn query_assignment(&self, from: CallContext, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
+    fn heartbeat(&self, from: CallContext, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;
+    fn notify_client_termination(&self, from: CallContext, request: NotifyClientTerminationRequest) -> impl Future<Output = NotifyClientTerminationResponse> + Send;
+    fn send_message(&self, from: CallContext, request: SendMessageRequest) -> impl Future<Output = SendMessageResponse> + Send;
+    fn receive_message(self: Arc<Self>, from: CallContext, request: ReceiveMessageRequest) -> impl Future<Output = Vec<ReceiveMessageResponse>> + Send;
+    fn ack_message(&self, from: CallContext, request: AckMessageRequest) -> impl Future<Output = AckMessageResponse> + Send;
+    fn change_invisible_duration(&self, from: CallContext, request: ChangeInvisibleDurationRequest) -> impl Future<Output = ChangeInvisibleDurationResponse> + Send;
+    fn forward_to_dead_letter_queue(&self, from: CallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
+    fn end_transaction(&self, from: CallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
+    fn recall_message(&self, from: CallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
     /// The stream over which a client reports its settings, and gets commands. The client waits for the answer to its first
     /// settings before it does anything else.
-    fn telemetry(self: Arc<Self>, from: Caller, reports: Messages) -> impl Future<Output = Result<Commands, Failure>> + Send;
+    fn telemetry(self: Arc<Self>, from: CallContext, reports: RequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }
 
 #[cfg(test)]
@@ -134,7 +135,7 @@ mod tests {
     fn the_account_and_the_signature_are_found() {
         let date = || "20261223T120000Z".to_owned();
         let text = "MQv2-HMAC-SHA1 Credential=key/region/service, SignedHeaders=x-mq-date-time, Signature=0aFF";
-        let signed = Signed::new(text, date());
+        let signed = RequestSignature::new(text, date());
         assert_eq!(
             (&*signed.access_key, &*signed.signature),
             ("key", &[10, 255][..])
@@ -145,11 +146,15 @@ mod tests {
             "MQv2-HMAC-SHA1 Credential=, SignedHeaders=x-mq-date-time, Signature=abc",
             "Basic Signature=zz",
         ] {
-            let expected = Signed {
+            let expected = RequestSignature {
                 text: date(),
-                ..Signed::default()
+                ..RequestSignature::default()
             };
-            assert_eq!(Signed::new(unsigned, date()), expected, "{unsigned}");
+            assert_eq!(
+                RequestSignature::new(unsigned, date()),
+                expected,
+                "{unsigned}"
+            );
         }
     }
 
@@ -164,7 +169,7 @@ mod tests {
             ("xS", None),
             ("5\u{e9}", None),
         ] {
-            assert_eq!(patience(text), expected, "{text:?}");
+            assert_eq!(parse_grpc_timeout(text), expected, "{text:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use prost::Message;
 
-use crate::service::Commands;
+use crate::service::TelemetryCommandStream;
 
 /// Length of the part in front of a message.
 const PREFIX: usize = 5;
@@ -22,13 +22,13 @@ const CHUNK: usize = 32 * 1024;
 
 /// Why a call has failed as a whole. Most errors are in answers instead, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct GrpcError {
     /// A status code of gRPC.
     code: u8,
     text: String,
 }
 
-impl Failure {
+impl GrpcError {
     fn new(code: u8, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { code, text }
@@ -67,7 +67,7 @@ impl Failure {
 }
 
 /// The messages of a request.
-pub struct Messages {
+pub struct RequestStream {
     body: Incoming,
     /// What has arrived and was not taken.
     buffer: BytesMut,
@@ -75,7 +75,7 @@ pub struct Messages {
     most: usize,
 }
 
-impl Messages {
+impl RequestStream {
     pub(crate) fn new(body: Incoming, most: usize) -> Self {
         Self {
             body,
@@ -85,13 +85,13 @@ impl Messages {
     }
 
     /// The next message; `None` at the end of the request.
-    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Failure> {
+    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
         loop {
             if let Some(message) = take(&mut self.buffer, self.most)? {
                 let message = M::decode(message);
                 return message
                     .map(Some)
-                    .map_err(|error| Failure::internal(error.to_string()));
+                    .map_err(|error| GrpcError::internal(error.to_string()));
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {
@@ -99,37 +99,37 @@ impl Messages {
                         self.buffer.extend_from_slice(&data);
                     }
                 }
-                Some(Err(error)) => return Err(Failure::internal(error.to_string())),
+                Some(Err(error)) => return Err(GrpcError::internal(error.to_string())),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(Failure::internal("the request ends within a message")),
+                None => return Err(GrpcError::internal("the request ends within a message")),
             }
         }
     }
 
     /// The message of a request that has exactly one.
-    pub(crate) async fn only<M: Message + Default>(mut self) -> Result<M, Failure> {
+    pub(crate) async fn single<M: Message + Default>(mut self) -> Result<M, GrpcError> {
         let message = self.next().await?;
-        let message = message.ok_or_else(|| Failure::internal("the request has no message"))?;
+        let message = message.ok_or_else(|| GrpcError::internal("the request has no message"))?;
         match self.next::<M>().await? {
             None => Ok(message),
-            Some(_) => Err(Failure::internal("the request has several messages")),
+            Some(_) => Err(GrpcError::internal("the request has several messages")),
         }
     }
 }
 
 /// Takes one message off the beginning, if it is complete.
-fn take(buffer: &mut BytesMut, most: usize) -> Result<Option<Bytes>, Failure> {
+fn take(buffer: &mut BytesMut, most: usize) -> Result<Option<Bytes>, GrpcError> {
     let Some([compressed, length @ ..]) = buffer.first_chunk::<PREFIX>() else {
         return Ok(None);
     };
     if *compressed != 0 {
         let text = "compressed requests are not served; the body of a message may be compressed";
-        return Err(Failure::unimplemented(text));
+        return Err(GrpcError::unimplemented(text));
     }
     let length = u32::from_be_bytes(*length) as usize;
     if length > most {
         let text = format!("a request may have {most} bytes, but this one has {length}");
-        return Err(Failure::resource_exhausted(text));
+        return Err(GrpcError::resource_exhausted(text));
     }
     if buffer.len() < PREFIX + length {
         return Ok(None);
@@ -149,17 +149,17 @@ fn put(message: &impl Message, out: &mut BytesMut) {
 }
 
 /// The body of an answer.
-pub(crate) enum Answer {
+pub(crate) enum ResponseBody {
     /// Messages that are known, in parts.
     Known(Box<dyn Iterator<Item = Bytes> + Send>),
-    Commands(Commands),
+    Commands(TelemetryCommandStream),
     Ended,
 }
 
-pub(crate) type Response = hyper::Response<Answer>;
+pub(crate) type GrpcResponse = hyper::Response<ResponseBody>;
 
-impl Answer {
-    pub(crate) fn known<M, I>(messages: I) -> Response
+impl ResponseBody {
+    pub(crate) fn from_messages<M, I>(messages: I) -> GrpcResponse
     where
         M: Message,
         I: IntoIterator<Item = M>,
@@ -178,25 +178,25 @@ impl Answer {
         Self::Known(Box::new(parts)).response()
     }
 
-    pub(crate) fn commands(commands: Commands) -> Response {
+    pub(crate) fn commands(commands: TelemetryCommandStream) -> GrpcResponse {
         Self::Commands(commands).response()
     }
 
-    pub(crate) fn failed(failure: &Failure) -> Response {
+    pub(crate) fn failed(failure: &GrpcError) -> GrpcResponse {
         let mut response = Self::Ended.response();
         failure.write(response.headers_mut());
         response
     }
 
-    fn response(self) -> Response {
-        let mut response = Response::new(self);
+    fn response(self) -> GrpcResponse {
+        let mut response = GrpcResponse::new(self);
         let kind = HeaderValue::from_static("application/grpc");
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn any_text_of_a_failure_fits_into_a_header() {
         let mut headers = HeaderMap::new();
-        Failure::internal("100 % \u{e9}\n").write(&mut headers);
+        GrpcError::internal("100 % \u{e9}\n").write(&mut headers);
         assert_eq!(headers["grpc-status"], "13");
         assert_eq!(headers["grpc-message"], "100 %25 %C3%A9%0A");
     }

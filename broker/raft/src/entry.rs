@@ -14,7 +14,7 @@ pub const MAX_CONFS: usize = 4096;
 /// The content of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum RaftEntryKind {
     /// Records of messages.
     Records = 0,
     /// Nothing. A leader writes this entry first in its term.
@@ -25,7 +25,7 @@ pub enum Kind {
     Tables = 3,
 }
 
-impl Kind {
+impl RaftEntryKind {
     /// The kind with this number.
     pub fn from_u8(value: u8) -> Option<Self> {
         match value {
@@ -40,7 +40,7 @@ impl Kind {
 
 /// Index, term and position of an entry. They are equal on all members, including the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Descriptor {
+pub struct EntryDescriptor {
     /// The Raft index. The first entry has index 1, and there are no gaps.
     pub index: u64,
     /// The term of the leader that wrote the entry. It is never lower than the term of the entry before.
@@ -50,10 +50,10 @@ pub struct Descriptor {
     /// Length of the frame in bytes, header included.
     pub len: u32,
     /// What the entry holds.
-    pub kind: Kind,
+    pub kind: RaftEntryKind,
 }
 
-impl Descriptor {
+impl EntryDescriptor {
     /// Where the frame ends. The next frame begins here, or at the beginning of the next segment.
     pub fn end(&self) -> u64 {
         self.position + u64::from(self.len)
@@ -63,7 +63,7 @@ impl Descriptor {
 /// The point before a log's first entry. Entries up to here were compacted away, or the log never had any (all fields
 /// are zero).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Base {
+pub struct RaftLogBase {
     /// The last index that is no longer in the log.
     pub index: u64,
     /// The term of the entry at that index.
@@ -81,7 +81,7 @@ pub struct Base {
 pub trait EntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment may only be deleted
     /// when an entry behind it is applied ([`compactable`](super::member::Member::compactable)).
-    fn base(&self) -> Base;
+    fn base(&self) -> RaftLogBase;
 
     /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
     fn last_index(&self) -> u64;
@@ -91,17 +91,17 @@ pub trait EntryLog {
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log.
-    fn entry(&self, index: u64) -> Option<Descriptor>;
+    fn entry(&self, index: u64) -> Option<EntryDescriptor>;
 
     /// Appends the entry's whole frame to `out`, from the tail ring or from the file.
-    fn read(&self, entry: &Descriptor, out: &mut Vec<u8>) -> io::Result<()>;
+    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()>;
 
-    /// The payload of the entry's frame, behind its header ([`Kind::Change`]).
-    fn payload(&self, entry: &Descriptor) -> io::Result<Vec<u8>>;
+    /// The payload of the entry's frame, behind its header ([`RaftEntryKind::Change`]).
+    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>>;
 
     /// Whether `frame`, which came from the network, is the frame that `entry` describes: length, index, term,
     /// position, kind and checksums match. The member checks this before it accepts the entry.
-    fn verify(&self, entry: &Descriptor, frame: &[u8]) -> bool;
+    fn verify(&self, entry: &EntryDescriptor, frame: &[u8]) -> bool;
 
     /// Whether the log has room for this many bytes of frames now. The member asks before it looks at the message that
     /// brings them. While the disk is full or too far behind, the message is dropped, and the leader sends the entries
@@ -111,26 +111,26 @@ pub trait EntryLog {
     /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.position` is the beginning of
     /// the next segment, the rest of the current one is filled with a blank record, as upstream does.
     /// [`EntryLog::has_room`] was true before.
-    fn append(&mut self, entry: &Descriptor, frame: &[u8]) -> io::Result<()>;
+    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
     /// Appends an entry of Raft's own at the end of the log, on the leader, while the gate is closed.
     fn append_own(
         &mut self,
         index: u64,
         term: u64,
-        kind: Kind,
+        kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<Descriptor>;
+    ) -> io::Result<EntryDescriptor>;
 
     /// Makes a frame that the send path appended to the CommitLog the next entry of the log.
-    fn adopt(&mut self, entry: &Descriptor) -> io::Result<()>;
+    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()>;
 
     /// Drops the entry at `index` and all entries behind it. **The cut is durable when the call returns**: after a
     /// power cut, old entries must not mix with new ones and pass for a log.
     fn truncate_from(&mut self, index: u64) -> io::Result<()>;
 
     /// Drops all entries and lets the log begin behind `base`. The reset is durable when the call returns.
-    fn reset(&mut self, base: Base) -> io::Result<()>;
+    fn reset(&mut self, base: RaftLogBase) -> io::Result<()>;
 
     /// The last index that survives what `flushDiskType` promises to survive: flushed under SYNC_FLUSH, written under
     /// ASYNC_FLUSH. It is never beyond what was appended or adopted.
@@ -138,7 +138,7 @@ pub trait EntryLog {
 }
 
 /// Where the [`HardState`] is stored.
-pub trait StateFile {
+pub trait HardStateStore {
     /// Replaces the state. The new state is durable when the call returns, also under ASYNC_FLUSH.
     fn save(&mut self, state: &HardState) -> io::Result<()>;
 }
@@ -151,20 +151,20 @@ pub trait StateFile {
 /// [`HardState`], so a second restart does not forget it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Standing {
+pub enum RecoveryState {
     /// The member has every entry that it ever acknowledged.
-    Sound = 0,
+    Recovered = 0,
     /// The member has its term and its vote, but it may lack the tail of its log: the machine went down under
     /// ASYNC_FLUSH.
-    Behind = 1,
+    LostTail = 1,
     /// The member began with an empty volume and has forgotten its votes and acknowledgements. It does not confirm
     /// reads either.
-    Blank = 2,
+    Empty = 2,
 }
 
 /// The members of the group and their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Conf {
+pub struct Membership {
     /// Members that vote, in ascending order.
     pub voters: Vec<u64>,
     /// Learners, in ascending order. They copy the log and do not vote.
@@ -175,7 +175,7 @@ pub struct Conf {
 
 /// One step of a membership change. Each step is an entry of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// Adds a member as a learner.
     AddLearner {
         /// The id of the member.
@@ -195,7 +195,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl MembershipChange {
     /// The id of the member that the change concerns.
     pub fn id(&self) -> u64 {
         match self {
@@ -218,7 +218,7 @@ impl Change {
 
     /// `None` for anything that [`Change::encode`] does not write.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = Reader(bytes);
+        let mut r = BigEndianReader(bytes);
         let (op, id, address) = (r.u8()?, r.u64()?, r.text()?);
         if !r.0.is_empty() || id == 0 {
             return None;
@@ -232,7 +232,7 @@ impl Change {
     }
 }
 
-impl Conf {
+impl Membership {
     /// A configuration with these voters and no learners.
     pub fn of_voters(voters: impl IntoIterator<Item = (u64, String)>) -> Self {
         let addresses: BTreeMap<u64, String> = voters.into_iter().collect();
@@ -249,18 +249,18 @@ impl Conf {
     }
 
     /// The configuration after this change.
-    pub fn after(&self, change: &Change) -> Self {
+    pub fn after(&self, change: &MembershipChange) -> Self {
         let mut next = self.clone();
         let id = change.id();
         next.voters.retain(|&v| v != id);
         next.learners.retain(|&l| l != id);
         match change {
-            Change::AddLearner { address, .. } => {
+            MembershipChange::AddLearner { address, .. } => {
                 next.learners.push(id);
                 next.addresses.insert(id, address.clone());
             }
-            Change::Promote { .. } => next.voters.push(id),
-            Change::Remove { .. } => {
+            MembershipChange::Promote { .. } => next.voters.push(id),
+            MembershipChange::Remove { .. } => {
                 next.addresses.remove(&id);
             }
         }
@@ -283,7 +283,7 @@ impl Conf {
         }
     }
 
-    pub(super) fn take(r: &mut Reader<'_>) -> Option<Self> {
+    pub(super) fn take(r: &mut BigEndianReader<'_>) -> Option<Self> {
         let mut conf = Self::default();
         for ids in [&mut conf.voters, &mut conf.learners] {
             for _ in 0..r.count()? {
@@ -315,13 +315,13 @@ pub struct HardState {
     /// An index that is committed and applied. `confs` holds every change up to it.
     pub commit: u64,
     /// Whether the member may vote and acknowledge.
-    pub standing: Standing,
+    pub standing: RecoveryState,
     /// The number of this session. It grows with each start of the member, so that others can tell messages of an
     /// earlier session from those of this one.
     pub session: u64,
     /// Configurations, each with the index from which it is in force, in ascending order. The first one is in force at
     /// the beginning of the log.
-    pub confs: Vec<(u64, Conf)>,
+    pub confs: Vec<(u64, Membership)>,
 }
 
 const STATE_MAGIC: u32 = 0x5243_4453;
@@ -329,13 +329,13 @@ const STATE_VERSION: u8 = 1;
 
 impl HardState {
     /// The configuration in force at `index`.
-    pub fn conf_at(&self, index: u64) -> Option<&Conf> {
+    pub fn conf_at(&self, index: u64) -> Option<&Membership> {
         let after = self.confs.partition_point(|(from, _)| *from <= index);
         Some(&self.confs[after.checked_sub(1)?].1)
     }
 
     /// The newest configuration, and the index from which it is in force.
-    pub fn conf(&self) -> Option<&(u64, Conf)> {
+    pub fn conf(&self) -> Option<&(u64, Membership)> {
         self.confs.last()
     }
 
@@ -363,14 +363,14 @@ impl HardState {
         if crc32fast::hash(body).to_be_bytes() != crc {
             return None;
         }
-        let mut r = Reader(body);
+        let mut r = BigEndianReader(body);
         if r.u32()? != STATE_MAGIC || r.u8()? != STATE_VERSION {
             return None;
         }
         let standing = match r.u8()? {
-            0 => Standing::Sound,
-            1 => Standing::Behind,
-            2 => Standing::Blank,
+            0 => RecoveryState::Recovered,
+            1 => RecoveryState::LostTail,
+            2 => RecoveryState::Empty,
             _ => return None,
         };
         let (term, vote, commit, session) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
@@ -378,13 +378,13 @@ impl HardState {
         if count == 0 || count > MAX_CONFS {
             return None;
         }
-        let mut confs: Vec<(u64, Conf)> = Vec::new();
+        let mut confs: Vec<(u64, Membership)> = Vec::new();
         for _ in 0..count {
             let from = r.u64()?;
             if confs.last().is_some_and(|(last, _)| *last >= from) {
                 return None;
             }
-            confs.push((from, Conf::take(&mut r)?));
+            confs.push((from, Membership::take(&mut r)?));
         }
         r.0.is_empty().then_some(Self {
             term,
@@ -398,9 +398,9 @@ impl HardState {
 }
 
 /// Reads big-endian fields from the front of a slice. Each call gives `None` when there are not enough bytes.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct BigEndianReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> BigEndianReader<'a> {
     pub(super) fn bytes(&mut self, n: usize) -> Option<&'a [u8]> {
         let (head, rest) = self.0.split_at_checked(n)?;
         self.0 = rest;
@@ -443,8 +443,8 @@ mod tests {
     use super::*;
 
     fn state() -> HardState {
-        let conf = Conf::of_voters([(1, "a:1".into()), (2, "b:2".into()), (3, "c:3".into())]);
-        let next = conf.after(&Change::AddLearner {
+        let conf = Membership::of_voters([(1, "a:1".into()), (2, "b:2".into()), (3, "c:3".into())]);
+        let next = conf.after(&MembershipChange::AddLearner {
             id: 4,
             address: "d:4".into(),
         });
@@ -452,7 +452,7 @@ mod tests {
             term: 7,
             vote: 2,
             commit: 99,
-            standing: Standing::Behind,
+            standing: RecoveryState::LostTail,
             session: 12,
             confs: vec![(0, conf), (40, next)],
         }
@@ -475,9 +475,13 @@ mod tests {
         let state = state();
         assert!(!state.conf_at(39).unwrap().contains(4));
         assert!(state.conf_at(40).unwrap().contains(4));
-        let promoted = state.conf().unwrap().1.after(&Change::Promote { id: 4 });
+        let promoted = state
+            .conf()
+            .unwrap()
+            .1
+            .after(&MembershipChange::Promote { id: 4 });
         assert_eq!((promoted.voters.len(), promoted.learners.len()), (4, 0));
-        let removed = promoted.after(&Change::Remove { id: 1 });
+        let removed = promoted.after(&MembershipChange::Remove { id: 1 });
         assert_eq!(removed.voters, [2, 3, 4]);
         assert!(!removed.addresses.contains_key(&1));
     }
@@ -485,18 +489,21 @@ mod tests {
     #[test]
     fn changes_survive_their_entry_and_nothing_else_is_one() {
         for change in [
-            Change::AddLearner {
+            MembershipChange::AddLearner {
                 id: 4,
                 address: "d:4".into(),
             },
-            Change::Promote { id: 4 },
-            Change::Remove { id: 1 },
+            MembershipChange::Promote { id: 4 },
+            MembershipChange::Remove { id: 1 },
         ] {
             let bytes = change.encode();
-            assert_eq!(Change::decode(&bytes), Some(change));
-            assert_eq!(Change::decode(&bytes[..bytes.len() - 1]), None);
-            assert_eq!(Change::decode(&[&bytes[..], &[0]].concat()), None);
+            assert_eq!(MembershipChange::decode(&bytes), Some(change));
+            assert_eq!(MembershipChange::decode(&bytes[..bytes.len() - 1]), None);
+            assert_eq!(MembershipChange::decode(&[&bytes[..], &[0]].concat()), None);
         }
-        assert_eq!(Change::decode(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]), None);
+        assert_eq!(
+            MembershipChange::decode(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
+            None
+        );
     }
 }

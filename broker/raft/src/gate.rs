@@ -2,11 +2,11 @@
 
 use parking_lot::Mutex;
 
-use super::entry::{Descriptor, Kind};
+use super::entry::{EntryDescriptor, RaftEntryKind};
 
 /// Why a frame gets no index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Closed {
+pub enum GateClosed {
     /// This member does not lead, or it does not take frames yet.
     NotLeader,
     /// The gate is closed for a moment, while the membership changes or the leadership is transferred.
@@ -17,7 +17,7 @@ pub enum Closed {
 
 /// Term and index that a frame got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct EntryStamp {
     /// The leader's term.
     pub term: u64,
     /// The entry's index.
@@ -28,30 +28,30 @@ pub struct Stamp {
 
 /// Gives indices to frames in the order in which they lie in the log, and hands them to the group's thread.
 ///
-/// [`Gate::stamp`] is called under the store's append lock, so frames get indices in the order of their positions. The
+/// [`ProposalGate::stamp`] is called under the store's append lock, so frames get indices in the order of their positions. The
 /// group's thread never waits for the append lock while it holds the lock of the gate.
 #[derive(Debug)]
-pub struct Gate {
-    state: Mutex<State>,
+pub struct ProposalGate {
+    state: Mutex<ProposalGateState>,
     max_uncommitted: u64,
 }
 
 #[derive(Debug)]
-struct State {
-    closed: Option<Closed>,
+struct ProposalGateState {
+    closed: Option<GateClosed>,
     term: u64,
     next: u64,
     committed: u64,
-    frames: Vec<Descriptor>,
+    frames: Vec<EntryDescriptor>,
 }
 
-impl Gate {
+impl ProposalGate {
     /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed; the last frame may go
     /// beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
-            state: Mutex::new(State {
-                closed: Some(Closed::NotLeader),
+            state: Mutex::new(ProposalGateState {
+                closed: Some(GateClosed::NotLeader),
                 term: 0,
                 next: 0,
                 committed: 0,
@@ -63,55 +63,60 @@ impl Gate {
 
     /// Assigns the next index to a frame of `len` bytes that will start at `position`. The caller holds the append
     /// lock. After this call it must append the frame there; it must not fail any more.
-    pub fn stamp(&self, kind: Kind, position: u64, len: u32) -> Result<Stamp, Closed> {
+    pub fn stamp(
+        &self,
+        kind: RaftEntryKind,
+        position: u64,
+        len: u32,
+    ) -> Result<EntryStamp, GateClosed> {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`Gate::stamp`], for a log that counts its entries itself: it succeeds only if the frame gets this index in
+    /// As [`ProposalGate::stamp`], for a log that counts its entries itself: it succeeds only if the frame gets this index in
     /// this term.
     pub fn stamp_as(
         &self,
         term: u64,
         index: u64,
-        kind: Kind,
+        kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<Stamp, Closed> {
+    ) -> Result<EntryStamp, GateClosed> {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
     fn stamp_if(
         &self,
         fits: impl FnOnce(u64, u64) -> bool,
-        kind: Kind,
+        kind: RaftEntryKind,
         position: u64,
         len: u32,
-    ) -> Result<Stamp, Closed> {
+    ) -> Result<EntryStamp, GateClosed> {
         let mut state = self.state.lock();
         if let Some(why) = state.closed {
             return Err(why);
         }
         if !fits(state.term, state.next) {
-            return Err(Closed::NotLeader);
+            return Err(GateClosed::NotLeader);
         }
         if position.saturating_sub(state.committed) > self.max_uncommitted {
-            return Err(Closed::Full);
+            return Err(GateClosed::Full);
         }
         let (term, index) = (state.term, state.next);
         state.next += 1;
         let wake = state.frames.is_empty();
-        state.frames.push(Descriptor {
+        state.frames.push(EntryDescriptor {
             index,
             term,
             position,
             len,
             kind,
         });
-        Ok(Stamp { term, index, wake })
+        Ok(EntryStamp { term, index, wake })
     }
 
     /// Whether a frame would get an index now. A sender is refused early with it, outside the append lock.
-    pub fn check(&self) -> Result<(), Closed> {
+    pub fn check(&self) -> Result<(), GateClosed> {
         self.state.lock().closed.map_or(Ok(()), Err)
     }
 
@@ -133,12 +138,12 @@ impl Gate {
     }
 
     /// Closes the gate: no frame gets an index any more. Frames that have one can still be taken.
-    pub fn close(&self, why: Closed) {
+    pub fn close(&self, why: GateClosed) {
         self.state.lock().closed = Some(why);
     }
 
     /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its memory for later frames.
-    pub fn take(&self, into: &mut Vec<Descriptor>) {
+    pub fn take(&self, into: &mut Vec<EntryDescriptor>) {
         debug_assert!(into.is_empty());
         std::mem::swap(&mut self.state.lock().frames, into);
     }
@@ -155,14 +160,20 @@ mod tests {
 
     #[test]
     fn frames_get_indices_in_order_while_it_is_open() {
-        let gate = Gate::new(1000);
-        assert_eq!(gate.stamp(Kind::Records, 0, 10), Err(Closed::NotLeader));
+        let gate = ProposalGate::new(1000);
+        assert_eq!(
+            gate.stamp(RaftEntryKind::Records, 0, 10),
+            Err(GateClosed::NotLeader)
+        );
         gate.open(3, 8);
-        let first = gate.stamp(Kind::Records, 48, 100).unwrap();
+        let first = gate.stamp(RaftEntryKind::Records, 48, 100).unwrap();
         assert_eq!((first.term, first.index, first.wake), (3, 8, true));
-        assert!(!gate.stamp(Kind::Records, 148, 100).unwrap().wake);
-        gate.close(Closed::Paused);
-        assert_eq!(gate.stamp(Kind::Records, 248, 100), Err(Closed::Paused));
+        assert!(!gate.stamp(RaftEntryKind::Records, 148, 100).unwrap().wake);
+        gate.close(GateClosed::Paused);
+        assert_eq!(
+            gate.stamp(RaftEntryKind::Records, 248, 100),
+            Err(GateClosed::Paused)
+        );
         let mut frames = Vec::new();
         gate.take(&mut frames);
         assert_eq!(frames.iter().map(|d| d.index).collect::<Vec<_>>(), [8, 9]);
@@ -171,11 +182,14 @@ mod tests {
 
     #[test]
     fn what_waits_to_be_committed_is_bounded() {
-        let gate = Gate::new(1000);
+        let gate = ProposalGate::new(1000);
         gate.open(1, 2);
-        assert!(gate.stamp(Kind::Records, 1000, 500).is_ok());
-        assert_eq!(gate.stamp(Kind::Records, 1500, 1), Err(Closed::Full));
+        assert!(gate.stamp(RaftEntryKind::Records, 1000, 500).is_ok());
+        assert_eq!(
+            gate.stamp(RaftEntryKind::Records, 1500, 1),
+            Err(GateClosed::Full)
+        );
         gate.committed(1000);
-        assert!(gate.stamp(Kind::Records, 1500, 1).is_ok());
+        assert!(gate.stamp(RaftEntryKind::Records, 1500, 1).is_ok());
     }
 }

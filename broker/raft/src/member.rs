@@ -7,25 +7,28 @@ use std::sync::Arc;
 use raft::eraftpb::Message;
 use raft::{RawNode, StateRole};
 
-use crate::entry::{Change, Conf, Descriptor, EntryLog, HardState, Kind, Standing, StateFile};
-use crate::gate::{Closed, Gate};
-use crate::message::{PeerMessage, Type};
-use crate::storage::Storage;
+use crate::entry::{
+    EntryDescriptor, EntryLog, HardState, HardStateStore, Membership, MembershipChange,
+    RaftEntryKind, RecoveryState,
+};
+use crate::gate::{GateClosed, ProposalGate};
+use crate::message::{PeerMessage, PeerMessageType};
+use crate::storage::RaftStorage;
 
+mod eligibility;
 mod entries;
-mod fitness;
 mod membership;
 mod messages;
 mod rejoin;
 mod transfer;
 mod votes;
 
-pub use fitness::{STALL_TICKS, Unfit};
+pub use eligibility::{LeaderIneligibility, STALL_TICKS};
 
-use entries::{Staged, watermark};
+use entries::{StagedEntries, watermark};
 use messages::to_raft;
-use transfer::{FIRST_OFFER_TICKS, OFFER_TICKS, PREFER_TICKS, Transfer};
-use votes::Ballot;
+use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
+use votes::VoteTally;
 
 /// Milliseconds between two ticks.
 pub const TICK_MS: u64 = 20;
@@ -37,7 +40,7 @@ pub const HEARTBEAT_TICKS: usize = 5;
 /// that ends closes its connections, and [`Member::peer_lost`] starts an election at once.
 pub const ELECTION_TICKS: usize = 100;
 /// The same while no leader is known: 500 ms.
-pub const SEEK_TICKS: usize = 25;
+pub const LEADERLESS_ELECTION_TICKS: usize = 25;
 /// Bytes of frames in one message. A message with entries has at least one frame.
 pub const APPEND_BYTES: u64 = 1024 * 1024;
 /// The most messages with entries that are in flight to one follower.
@@ -45,11 +48,11 @@ pub const MAX_INFLIGHT: usize = 128;
 
 /// What a member needs at its start.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RaftSettings {
     /// The id of this member: K + 1 for `nK`, never 0.
     pub id: u64,
     /// The group as configured in `dLegerPeers`. It counts only until the log has a configuration.
-    pub conf: Conf,
+    pub conf: Membership,
     /// The preferred leader (`preferredLeaderId`). Another leader transfers the leadership to it. The library's
     /// priorities are not used: with them a preferred member refuses a candidate with a better log, and if the
     /// preferred member cannot be elected, no member is.
@@ -66,7 +69,7 @@ pub struct Settings {
 
 /// The role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     /// The member knows of no leader.
     Seeking,
     /// The member follows a leader and copies its log.
@@ -82,9 +85,9 @@ pub enum Role {
 
 /// The role of a member, its term and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RoleNow {
+pub struct RaftRoleState {
     /// The role.
-    pub role: Role,
+    pub role: RaftRole,
     /// The term.
     pub term: u64,
     /// The leader, if it is known.
@@ -93,7 +96,7 @@ pub struct RoleNow {
 
 /// The end of the committed part of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Watermark {
+pub struct CommitWatermark {
     /// The last committed index that this member has.
     pub index: u64,
     /// Where the frame of that entry ends. The store shows records up to here.
@@ -102,16 +105,16 @@ pub struct Watermark {
 
 /// What the caller has to do after a call. Fields that are empty need no action.
 #[derive(Debug, Default)]
-pub struct Output {
+pub struct RaftOutput {
     /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost, duplicated or
     /// delayed.
     pub messages: Vec<PeerMessage>,
     /// The new end of the committed part, if it moved.
-    pub commit: Option<Watermark>,
+    pub commit: Option<CommitWatermark>,
     /// The new role, term or leader. The outcome is unknown to senders that are waiting for an answer in an earlier
     /// term.
-    pub role: Option<RoleNow>,
-    /// Committed entries of the kind [`Kind::Tables`], in order. The caller applies their changes before it shows
+    pub role: Option<RaftRoleState>,
+    /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their changes before it shows
     /// anything behind them. Each index is reported once.
     pub tables: Vec<u64>,
     /// The log was reset and begins behind this index. The tables must be rebuilt too, because the entries they came
@@ -121,12 +124,12 @@ pub struct Output {
     /// outcome is unknown.
     pub cut: Option<u64>,
     /// The new configuration. The caller connects to new members and disconnects removed ones.
-    pub conf: Option<Conf>,
+    pub conf: Option<Membership>,
 }
 
 /// Another member, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
+pub struct RaftPeerStatus {
     /// The id of the member.
     pub id: u64,
     /// Whether the member votes.
@@ -136,22 +139,22 @@ pub struct MemberStatus {
     /// Whether a message of the member arrived within an election time-out.
     pub active: bool,
     /// Whether the member may vote and acknowledge.
-    pub sure: bool,
+    pub recovered: bool,
     /// Whether the member may lead ([`Unfit`]).
     pub fit: bool,
 }
 
 /// The state of a member, for operators and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// The id of this member.
     pub id: u64,
     /// The role.
-    pub role: RoleNow,
+    pub role: RaftRoleState,
     /// Whether the member may vote and acknowledge.
-    pub standing: Standing,
+    pub standing: RecoveryState,
     /// Why this member must not lead, if so.
-    pub unfit: Option<Unfit>,
+    pub unfit: Option<LeaderIneligibility>,
     /// First index in the log.
     pub first: u64,
     /// Last index in the log.
@@ -163,13 +166,13 @@ pub struct Status {
     /// Last applied index. Membership changes up to here are in force.
     pub applied: u64,
     /// The configuration of the group.
-    pub conf: Conf,
+    pub conf: Membership,
     /// The other members, if this one leads.
-    pub members: Vec<MemberStatus>,
+    pub members: Vec<RaftPeerStatus>,
 }
 
 /// The most entries that a member may lack to get the leadership or to become a voter.
-const CLOSE_ENTRIES: u64 = 4096;
+const MAX_LAG_ENTRIES: u64 = 4096;
 /// The hard state is saved again after this many committed entries. A restart reads at most that many again.
 const SAVE_ENTRIES: u64 = 65_536;
 /// The most uncommitted data that the library accepts. The data of an entry is a small part of its frame's length, so
@@ -181,7 +184,7 @@ const MAX_COMMITTED_WEIGHT: u64 = 4 * 1024 * 1024;
 
 /// Why a member cannot start or go on.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum RaftMemberError {
     /// The log or the state file failed.
     #[error("the log of the group failed")]
     Io(#[from] io::Error),
@@ -195,7 +198,7 @@ pub enum Error {
 
 /// Why the member refuses a request. The member itself continues to work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum RaftRequestError {
     /// This member does not lead.
     #[error("this member does not lead the group")]
     NotLeader,
@@ -230,12 +233,12 @@ pub enum Refused {
 ///
 /// One thread calls the member. After each call [`Member::take_output`] gives what is left to do; the log and the
 /// state file are written by then.
-pub struct Member<L: EntryLog, F> {
+pub struct RaftMember<L: EntryLog, F> {
     id: u64,
-    raw: RawNode<Storage<L>>,
+    raw: RawNode<RaftStorage<L>>,
     file: F,
-    gate: Arc<Gate>,
-    out: Output,
+    gate: Arc<ProposalGate>,
+    out: RaftOutput,
     preferred: Option<u64>,
     /// Ticks since the start.
     ticks: u64,
@@ -246,19 +249,19 @@ pub struct Member<L: EntryLog, F> {
     /// Acknowledgements that are sent when their entries are persisted.
     held: VecDeque<PeerMessage>,
     /// Frames taken from the gate, and frames that are proposed but not yet adopted.
-    taken: Vec<Descriptor>,
-    proposed: VecDeque<Descriptor>,
+    taken: Vec<EntryDescriptor>,
+    proposed: VecDeque<EntryDescriptor>,
     /// The membership change that is being proposed. It is written when the library gives it an index.
-    changing: Option<Change>,
+    changing: Option<MembershipChange>,
     /// Term of this member's leadership, and the index of its first entry. `None` while it does not lead.
     leading: Option<(u64, u64)>,
     /// Whether the gate has been opened in this leadership.
     opened: bool,
-    transfer: Option<Transfer>,
+    transfer: Option<LeaderTransferState>,
     offer_at: u64,
-    told_role: RoleNow,
-    told_commit: Watermark,
-    ballot: Ballot,
+    told_role: RaftRoleState,
+    told_commit: CommitWatermark,
+    ballot: VoteTally,
     /// The term in which every voter voted for the leader.
     all_voted: Option<u64>,
     /// The term in which this member granted its vote since its start, and the candidate.
@@ -297,16 +300,16 @@ pub struct Member<L: EntryLog, F> {
     random: u64,
 }
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Creates a member over its log. `saved` is the content of its state file; without one the member begins as
-    /// [`Standing::Blank`].
+    /// [`RecoveryState::Empty`].
     pub fn new(
-        settings: Settings,
+        settings: RaftSettings,
         saved: Option<HardState>,
         log: L,
         mut file: F,
-        gate: Arc<Gate>,
-    ) -> Result<Self, Error> {
+        gate: Arc<ProposalGate>,
+    ) -> Result<Self, RaftMemberError> {
         let base = log.base();
         let mut hard = match saved {
             Some(saved) => saved,
@@ -314,23 +317,23 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 term: 0,
                 vote: 0,
                 commit: 0,
-                standing: Standing::Blank,
+                standing: RecoveryState::Empty,
                 session: 0,
                 confs: vec![(0, settings.conf.clone())],
             },
             None => {
-                return Err(Error::State(
+                return Err(RaftMemberError::State(
                     "the log has entries but its state file is gone: empty the volume, and the member rejoins",
                 ));
             }
         };
         if hard.conf_at(base.index).is_none() {
-            return Err(Error::State(
+            return Err(RaftMemberError::State(
                 "the state file is older than the log's beginning",
             ));
         }
         if settings.unclean || hard.commit > log.last_index() {
-            hard.standing = hard.standing.max(Standing::Behind);
+            hard.standing = hard.standing.max(RecoveryState::LostTail);
         }
         // The number of the session grows also when the clock was set back.
         hard.session = hard.session.saturating_add(1).max(settings.now_ms);
@@ -339,7 +342,9 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             .term(log.last_index())
             .is_none_or(|last| last > hard.term)
         {
-            return Err(Error::State("the log is newer than its state file"));
+            return Err(RaftMemberError::State(
+                "the log is newer than its state file",
+            ));
         }
         file.save(&hard)?;
         let config = raft::Config {
@@ -356,23 +361,26 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             max_committed_size_per_ready: MAX_COMMITTED_WEIGHT,
             ..raft::Config::default()
         };
-        let placed = hard.standing != Standing::Blank || log.last_index() > 0;
+        let placed = hard.standing != RecoveryState::Empty || log.last_index() > 0;
         let told_commit = watermark(&log, hard.commit);
         let (saved_commit, term) = (hard.commit, hard.term);
-        gate.close(Closed::NotLeader);
+        gate.close(GateClosed::NotLeader);
         // Changes that were committed in an earlier session.
         let tables = (settings.tables.max(base.index) + 1..=hard.commit)
-            .filter(|&i| log.entry(i).is_some_and(|d| d.kind == Kind::Tables))
+            .filter(|&i| {
+                log.entry(i)
+                    .is_some_and(|d| d.kind == RaftEntryKind::Tables)
+            })
             .collect();
-        let storage = Storage::new(log, hard);
+        let storage = RaftStorage::new(log, hard);
         let mut member = Self {
             id: settings.id,
             raw: RawNode::new(&config, storage, &logger())?,
             file,
             gate,
-            out: Output {
+            out: RaftOutput {
                 tables,
-                ..Output::default()
+                ..RaftOutput::default()
             },
             preferred: settings.preferred,
             ticks: 0,
@@ -386,13 +394,13 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             opened: false,
             transfer: None,
             offer_at: 0,
-            told_role: RoleNow {
-                role: Role::Seeking,
+            told_role: RaftRoleState {
+                role: RaftRole::Seeking,
                 term,
                 leader: None,
             },
             told_commit,
-            ballot: Ballot::default(),
+            ballot: VoteTally::default(),
             all_voted: None,
             granted: None,
             placed,
@@ -413,12 +421,12 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             drawn_for: (0, StateRole::Leader, 0),
             random: settings.seed ^ settings.id.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         };
-        member.redraw(false);
+        member.randomize_election_timeout(false);
         Ok(member)
     }
 
     /// Takes what the caller has to do since the last call.
-    pub fn take_output(&mut self) -> Output {
+    pub fn take_output(&mut self) -> RaftOutput {
         std::mem::take(&mut self.out)
     }
 
@@ -444,7 +452,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Drops the configurations from before the new beginning of the log.
-    pub fn compacted(&mut self) -> Result<(), Error> {
+    pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
         debug_assert!(base <= self.raw.raft.raft_log.applied);
         let hard = &mut self.raw.mut_store().hard;
@@ -460,7 +468,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Advances the time by one tick ([`TICK_MS`]).
-    pub fn tick(&mut self) -> Result<(), Error> {
+    pub fn tick(&mut self) -> Result<(), RaftMemberError> {
         self.ticks += 1;
         self.watch_progress();
         let held_back = self.is_held_back();
@@ -474,10 +482,10 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         } else {
             self.raw.tick() && !leads
         };
-        self.redraw(fired);
+        self.randomize_election_timeout(fired);
         self.advance(None)?;
-        self.step_down_among_unsure()?;
-        self.step_down_unfit()?;
+        self.step_down_without_recovered_quorum()?;
+        self.step_down_if_ineligible()?;
         self.follow_up()?;
         if self.raw.raft.raft_log.applied >= self.saved_commit + SAVE_ENTRIES {
             self.save()?;
@@ -487,86 +495,89 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 
     /// Handles a message and the frames of its entries, which follow each other. A message that no correct member
     /// sends is dropped, as if it had been lost.
-    pub fn step(&mut self, mut m: PeerMessage, frames: &[u8]) -> Result<(), Error> {
+    pub fn step(&mut self, mut m: PeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
         if m.to == self.id && m.from != self.id && m.to_session > self.session() {
-            self.outlive(m.to_session)?;
+            self.bump_session(m.to_session)?;
         }
         if !self.admit(&mut m, frames) {
             return Ok(());
         }
-        if m.kind == Type::Append && self.contradicts(&m) {
-            return Err(Error::State(
+        if m.kind == PeerMessageType::Append && self.contradicts(&m) {
+            return Err(RaftMemberError::State(
                 "this member has committed entries that its group does not have, as after a restore from another backup: \
                  empty its volume, and it copies the group's log",
             ));
         }
         match m.kind {
-            Type::Rejoin => self.rejoin(&m)?,
-            Type::RejoinResponse => {
+            PeerMessageType::Rejoin => self.rejoin(&m)?,
+            PeerMessageType::RejoinResponse => {
                 if m.context == self.rejoin_context() && m.term == self.raw.raft.term {
                     self.read = Some((m.index, m.term));
                 }
             }
-            Type::Snapshot if m.snapshot.as_ref().is_some_and(|s| s.base.index == 0) => {
+            PeerMessageType::Snapshot if m.snapshot.as_ref().is_some_and(|s| s.base.index == 0) => {
                 self.place(&m)?;
             }
-            Type::VoteResponse | Type::PreVoteResponse if !m.reject => self.count(m)?,
+            PeerMessageType::VoteResponse | PeerMessageType::PreVoteResponse if !m.reject => {
+                self.count_vote(m)?
+            }
             _ => {
                 let staged = std::mem::take(&mut m.entries);
-                let heard = m.kind == Type::Heartbeat || m.kind == Type::Append;
+                let heard =
+                    m.kind == PeerMessageType::Heartbeat || m.kind == PeerMessageType::Append;
                 let (from, term, all_voted) = (m.from, m.term, m.all_voted);
                 let snapshot = m.snapshot.take();
                 self.step_raft(to_raft(m, &staged, snapshot.as_deref()))?;
                 if heard && all_voted && term == self.raw.raft.term {
                     self.all_voted = Some(term);
                 }
-                self.advance(Some(Staged {
+                self.advance(Some(StagedEntries {
                     entries: &staged,
                     frames,
                     snapshot: snapshot.as_deref(),
                 }))?;
                 if heard && from == self.raw.raft.leader_id {
-                    self.ask_to_rejoin();
+                    self.request_rejoin();
                 }
             }
         }
-        self.redraw(false);
+        self.randomize_election_timeout(false);
         self.advance(None)?;
         self.follow_up()
     }
 
     /// Tells the member that [`EntryLog::persisted`] may have moved.
-    pub fn persisted(&mut self) -> Result<(), Error> {
+    pub fn persisted(&mut self) -> Result<(), RaftMemberError> {
         self.advance(None)?;
         self.follow_up()
     }
 
     /// The state of a member, for operators and metrics.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let raft = &self.raw.raft;
         let store = self.raw.store();
-        let mut members: Vec<MemberStatus> = Vec::new();
+        let mut members: Vec<RaftPeerStatus> = Vec::new();
         if self.leading.is_some() {
             members.extend(
                 raft.prs()
                     .iter()
                     .filter(|&(&id, _)| id != self.id)
-                    .map(|(&id, p)| MemberStatus {
+                    .map(|(&id, p)| RaftPeerStatus {
                         id,
                         voter: raft.prs().conf().voters().contains(id),
                         matched: p.matched,
                         active: self.active(id),
-                        sure: !self.unsure.contains(&id),
+                        recovered: !self.unsure.contains(&id),
                         fit: !self.unfit_others.contains(&id),
                     }),
             );
             members.sort_unstable_by_key(|m| m.id);
         }
-        Status {
+        RaftStatus {
             id: self.id,
             role: self.role(),
             standing: store.hard.standing,
-            unfit: self.unfit(),
+            unfit: self.ineligibility(),
             first: store.log.base().index + 1,
             last: store.log.last_index(),
             persisted: store.log.persisted(),
@@ -583,17 +594,17 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// The role, the term and the leader.
-    pub fn role(&self) -> RoleNow {
+    pub fn role(&self) -> RaftRoleState {
         let raft = &self.raw.raft;
         let leader = (raft.leader_id != 0).then_some(raft.leader_id);
         let role = match (self.leading, leader) {
-            (Some(_), _) if self.opened => Role::Leading,
-            (Some(_), _) => Role::Elected,
-            _ if self.placed && !self.conf().contains(self.id) => Role::Removed,
-            (None, Some(_)) => Role::Following,
-            (None, None) => Role::Seeking,
+            (Some(_), _) if self.opened => RaftRole::Leading,
+            (Some(_), _) => RaftRole::Elected,
+            _ if self.placed && !self.conf().contains(self.id) => RaftRole::Removed,
+            (None, Some(_)) => RaftRole::Following,
+            (None, None) => RaftRole::Seeking,
         };
-        RoleNow {
+        RaftRoleState {
             role,
             term: raft.term,
             leader,
@@ -606,16 +617,16 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         self.heard.get(&id).is_some_and(|&at| at >= since)
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> RecoveryState {
         self.raw.store().hard.standing
     }
 
     fn sound(&self) -> bool {
-        self.standing() == Standing::Sound
+        self.standing() == RecoveryState::Recovered
     }
 
     /// Saves the hard state: term, vote and commit index are durable when this returns.
-    fn save(&mut self) -> Result<(), Error> {
+    fn save(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw.raft;
         let (term, vote, applied) = (raft.term, raft.vote, raft.raft_log.applied);
         let hard = &mut self.raw.mut_store().hard;
@@ -636,7 +647,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Hands a message to the library. For some messages it returns an error that only means that they were dropped.
-    fn step_raft(&mut self, m: Message) -> Result<(), Error> {
+    fn step_raft(&mut self, m: Message) -> Result<(), RaftMemberError> {
         match self.raw.step(m) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(e) => Err(e.into()),
@@ -654,11 +665,11 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Carries out everything that the library has ready, in the order that Raft demands: state, log, then messages.
-    fn advance(&mut self, mut staged: Option<Staged<'_>>) -> Result<(), Error> {
-        self.settle();
+    fn advance(&mut self, mut staged: Option<StagedEntries<'_>>) -> Result<(), RaftMemberError> {
+        self.advance_persisted();
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
-            self.redraw(false);
+            self.randomize_election_timeout(false);
             self.check_leadership()?;
             if let Some(hard) = ready.hs() {
                 let saved = &self.raw.store().hard;
@@ -671,7 +682,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 let snapshot = staged
                     .as_ref()
                     .and_then(|s| s.snapshot)
-                    .ok_or(Error::State("a snapshot came from nowhere"))?;
+                    .ok_or(RaftMemberError::State("a snapshot came from nowhere"))?;
                 self.begin_anew(snapshot)?;
             }
             let entries = ready.take_entries();
@@ -686,23 +697,23 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             let committed = ready.take_committed_entries();
             self.raw.advance_append_async(ready);
             if began_anew {
-                self.settle();
+                self.advance_persisted();
                 let base = self.log().base().index;
                 self.raw.advance_apply_to(base);
             }
-            self.check_standing()?;
+            self.check_recovery()?;
             for m in messages {
-                self.send(m);
+                self.send_raft_message(m);
             }
             self.apply(&committed)?;
-            self.settle();
+            self.advance_persisted();
         }
-        self.tell();
+        self.report_changes();
         Ok(())
     }
 
     /// Tells the library which readies are persisted, and sends the acknowledgements that were waiting for it.
-    fn settle(&mut self) {
+    fn advance_persisted(&mut self) {
         let persisted = self.log().persisted();
         let mut number = None;
         while let Some(&(n, last)) = self.unpersisted.front() {
@@ -719,13 +730,13 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         // disk.
         while self.held.front().is_some_and(|m| m.index <= persisted) {
             if let Some(m) = self.held.pop_front() {
-                self.say(m);
+                self.send(m);
             }
         }
     }
 
     /// Follows a change of the leadership. The gate is open only to the leader of the term.
-    fn check_leadership(&mut self) -> Result<(), Error> {
+    fn check_leadership(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw.raft;
         let leads = raft.state == StateRole::Leader;
         if let Some((term, _)) = self.leading
@@ -736,8 +747,8 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             self.transfer = None;
             self.rejoined.clear();
             self.barriers.clear();
-            self.gate.close(Closed::NotLeader);
-            let proposed: Vec<Descriptor> = self.proposed.drain(..).collect();
+            self.gate.close(GateClosed::NotLeader);
+            let proposed: Vec<EntryDescriptor> = self.proposed.drain(..).collect();
             self.drop_frames(&proposed)?;
         }
         if leads && self.leading.is_none() {
@@ -761,20 +772,20 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Ends every call: standing, gate and leadership transfer.
-    fn follow_up(&mut self) -> Result<(), Error> {
-        self.check_standing()?;
+    fn follow_up(&mut self) -> Result<(), RaftMemberError> {
+        self.check_recovery()?;
         let Some((_, first)) = self.leading else {
-            self.tell();
+            self.report_changes();
             return Ok(());
         };
         let committed = self.raw.raft.raft_log.committed;
         if !self.opened && committed >= first {
             self.opened = true;
-            self.tell();
+            self.report_changes();
             self.open_gate();
         }
         match self.transfer {
-            Some(Transfer::Draining { to, until }) => {
+            Some(LeaderTransferState::Draining { to, until }) => {
                 // Frames that got an index before the gate was closed.
                 self.propose_frames()?;
                 let last = self.raw.raft.raft_log.last_index();
@@ -782,17 +793,19 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 let committed = self.raw.raft.raft_log.committed;
                 if self.leading.is_some() && committed == last && matched == last {
                     self.raw.transfer_leader(to);
-                    self.transfer = Some(Transfer::Asked { until });
+                    self.transfer = Some(LeaderTransferState::Asked { until });
                     self.advance(None)?;
                 } else if self.ticks >= until {
                     self.end_transfer();
                 }
             }
-            Some(Transfer::Asked { until }) if self.ticks >= until => self.end_transfer(),
-            Some(Transfer::Asked { .. }) => {}
+            Some(LeaderTransferState::Asked { until }) if self.ticks >= until => {
+                self.end_transfer()
+            }
+            Some(LeaderTransferState::Asked { .. }) => {}
             None => {
                 let due = self.opened && self.ticks >= self.offer_at;
-                if let Some(to) = self.heir().filter(|_| due) {
+                if let Some(to) = self.transferee().filter(|_| due) {
                     let taken = self.transfer(to).is_ok();
                     let again = match taken && self.unfit_at.is_none() {
                         true => PREFER_TICKS,
@@ -805,12 +818,12 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 }
             }
         }
-        self.tell();
+        self.report_changes();
         Ok(())
     }
 
     /// Reports role and commit index if they changed.
-    fn tell(&mut self) {
+    fn report_changes(&mut self) {
         let role = self.role();
         if role != self.told_role {
             self.told_role = role;
@@ -833,9 +846,9 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 }
 
 /// Writes the library's log lines, such as those on elections, to the log of the broker.
-struct Events;
+struct SlogBridge;
 
-impl slog::Drain for Events {
+impl slog::Drain for SlogBridge {
     type Ok = ();
     type Err = slog::Never;
 
@@ -854,5 +867,5 @@ impl slog::Drain for Events {
 }
 
 fn logger() -> slog::Logger {
-    slog::Logger::root(Events, slog::o!())
+    slog::Logger::root(SlogBridge, slog::o!())
 }

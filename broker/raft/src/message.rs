@@ -4,7 +4,7 @@
 //! The frames of the entries are not part of the encoding. They follow the message one after the other, each as long
 //! as its descriptor says ([`PeerMessage::frames_len`]).
 
-use super::entry::{Base, Conf, Descriptor, Kind, Reader};
+use super::entry::{BigEndianReader, EntryDescriptor, Membership, RaftEntryKind, RaftLogBase};
 
 /// The most entries of one message. What fits into [`super::member::APPEND_BYTES`] is usually far less.
 pub const MAX_ENTRIES: usize = 16 * 1024;
@@ -22,7 +22,7 @@ const ENTRY_BYTES: usize = 21;
 /// The type of a message. Messages of the library that never leave a member have no type here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Type {
+pub enum PeerMessageType {
     /// Entries, with the commit index.
     Append = 1,
     /// Answer to an append: the index up to which the log agrees and is persisted, or the index to try next.
@@ -49,7 +49,7 @@ pub enum Type {
     PreVoteResponse = 12,
 }
 
-impl Type {
+impl PeerMessageType {
     fn from_u8(value: u8) -> Option<Self> {
         Some(match value {
             1 => Self::Append,
@@ -71,18 +71,18 @@ impl Type {
 
 /// Where the log of a follower begins again: the base of the leader's log, and the configuration there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct RaftSnapshot {
     /// The point before the leader's first entry.
-    pub base: Base,
+    pub base: RaftLogBase,
     /// The configuration in force there.
-    pub conf: Conf,
+    pub conf: Membership,
 }
 
 /// One message. Fields that its type does not use are zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {
     /// The type.
-    pub kind: Type,
+    pub kind: PeerMessageType,
     /// The sender.
     pub from: u64,
     /// The receiver.
@@ -108,23 +108,23 @@ pub struct PeerMessage {
     pub reject_hint: u64,
     /// The leader was elected by every voter.
     pub all_voted: bool,
-    /// The sender may not vote or acknowledge ([`super::entry::Standing`]).
+    /// The sender may not vote or acknowledge ([`super::entry::RecoveryState`]).
     pub unsure: bool,
     /// The sender began with an empty volume, so it has forgotten its votes too.
     pub blank: bool,
-    /// The sender must not lead now ([`super::member::Unfit`]).
+    /// The sender must not lead now ([`super::member::LeaderIneligibility`]).
     pub unfit: bool,
     /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
     pub context: Vec<u8>,
-    /// Only in a message of the type [`Type::Snapshot`].
-    pub snapshot: Option<Box<Snapshot>>,
+    /// Only in a message of the type [`PeerMessageType::Snapshot`].
+    pub snapshot: Option<Box<RaftSnapshot>>,
     /// The entries, without gaps, from `index + 1` on.
-    pub entries: Vec<Descriptor>,
+    pub entries: Vec<EntryDescriptor>,
 }
 
 impl PeerMessage {
     /// A message whose other fields are empty.
-    pub fn new(kind: Type, from: u64, to: u64) -> Self {
+    pub fn new(kind: PeerMessageType, from: u64, to: u64) -> Self {
         Self {
             kind,
             from,
@@ -201,11 +201,11 @@ impl PeerMessage {
     /// `None` for anything that no member sends: unknown versions and types, lists beyond their bounds, entries whose
     /// terms or positions go back, and surplus bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut r = Reader(bytes);
+        let mut r = BigEndianReader(bytes);
         if r.u8()? != VERSION {
             return None;
         }
-        let kind = Type::from_u8(r.u8()?)?;
+        let kind = PeerMessageType::from_u8(r.u8()?)?;
         let flags = r.u8()?;
         if flags >= 1 << 6 {
             return None;
@@ -230,20 +230,20 @@ impl PeerMessage {
         }
         m.context = r.bytes(context)?.to_vec();
         let has_snapshot = flags & 16 != 0;
-        if has_snapshot != (kind == Type::Snapshot) {
+        if has_snapshot != (kind == PeerMessageType::Snapshot) {
             return None;
         }
         if has_snapshot {
-            let base = Base {
+            let base = RaftLogBase {
                 index: r.u64()?,
                 term: r.u64()?,
                 position: r.u64()?,
             };
-            let conf = Conf::take(&mut r)?;
-            m.snapshot = Some(Box::new(Snapshot { base, conf }));
+            let conf = Membership::take(&mut r)?;
+            m.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
         }
         let count = r.u32()? as usize;
-        if count > MAX_ENTRIES || (count > 0 && kind != Type::Append) {
+        if count > MAX_ENTRIES || (count > 0 && kind != PeerMessageType::Append) {
             return None;
         }
         if r.0.len() != count * ENTRY_BYTES {
@@ -253,12 +253,12 @@ impl PeerMessage {
         m.entries.reserve_exact(count);
         let (mut term, mut end, mut total) = (m.log_term, 0, 0_u64);
         for i in 0..count {
-            let entry = Descriptor {
+            let entry = EntryDescriptor {
                 index: m.index + 1 + i as u64,
                 term: r.u64()?,
                 position: r.u64()?,
                 len: r.u32()?,
-                kind: Kind::from_u8(r.u8()?)?,
+                kind: RaftEntryKind::from_u8(r.u8()?)?,
             };
             total += u64::from(entry.len);
             if entry.term < term
@@ -284,17 +284,17 @@ mod tests {
     use super::*;
 
     fn message() -> PeerMessage {
-        let mut m = PeerMessage::new(Type::Append, 1, 2);
+        let mut m = PeerMessage::new(PeerMessageType::Append, 1, 2);
         (m.session, m.term, m.log_term, m.index, m.commit) = (5, 9, 3, 100, 90);
         (m.all_voted, m.unfit) = (true, true);
         m.context = b"abc".to_vec();
         m.entries = (0..3)
-            .map(|i| Descriptor {
+            .map(|i| EntryDescriptor {
                 index: 101 + i,
                 term: 3 + i,
                 position: 1000 * i,
                 len: 100,
-                kind: Kind::Records,
+                kind: RaftEntryKind::Records,
             })
             .collect();
         m
@@ -309,15 +309,15 @@ mod tests {
     #[test]
     fn messages_survive_the_wire() {
         assert_eq!(PeerMessage::decode(&encoded(&message())), Some(message()));
-        let mut m = PeerMessage::new(Type::Snapshot, 1, 2);
+        let mut m = PeerMessage::new(PeerMessageType::Snapshot, 1, 2);
         m.term = 4;
-        m.snapshot = Some(Box::new(Snapshot {
-            base: Base {
+        m.snapshot = Some(Box::new(RaftSnapshot {
+            base: RaftLogBase {
                 index: 9,
                 term: 3,
                 position: 4096,
             },
-            conf: Conf::of_voters([(1, "a:1".into()), (2, "b:2".into())]),
+            conf: Membership::of_voters([(1, "a:1".into()), (2, "b:2".into())]),
         }));
         assert_eq!(PeerMessage::decode(&encoded(&m)), Some(m));
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
 
-use super::entry::{Conf, Descriptor, EntryLog, HardState, Kind};
+use super::entry::{EntryDescriptor, EntryLog, HardState, Membership, RaftEntryKind};
 use super::member::APPEND_BYTES;
 use super::message::MAX_ENTRIES;
 
@@ -22,11 +22,13 @@ pub(super) fn weight(len: u32) -> usize {
 }
 
 /// The library's entry for a frame. Its data is a slice of a static array, so nothing is allocated.
-pub(super) fn to_entry(d: &Descriptor) -> Entry {
+pub(super) fn to_entry(d: &EntryDescriptor) -> Entry {
     Entry {
         entry_type: match d.kind {
-            Kind::Change => EntryType::EntryConfChange,
-            Kind::Records | Kind::Empty | Kind::Tables => EntryType::EntryNormal,
+            RaftEntryKind::Change => EntryType::EntryConfChange,
+            RaftEntryKind::Records | RaftEntryKind::Empty | RaftEntryKind::Tables => {
+                EntryType::EntryNormal
+            }
         },
         index: d.index,
         term: d.term,
@@ -35,12 +37,12 @@ pub(super) fn to_entry(d: &Descriptor) -> Entry {
     }
 }
 
-pub(super) fn to_conf_state(conf: &Conf) -> ConfState {
+pub(super) fn to_conf_state(conf: &Membership) -> ConfState {
     (conf.voters.iter().copied(), conf.learners.iter().copied()).into()
 }
 
 /// Our implementation of the library's `Storage`.
-pub(super) struct Storage<L> {
+pub(super) struct RaftStorage<L> {
     pub(super) log: L,
     pub(super) hard: HardState,
     /// Indices of membership changes that are in the log and not applied.
@@ -49,14 +51,14 @@ pub(super) struct Storage<L> {
     pub(super) tables: BTreeSet<u64>,
 }
 
-impl<L: EntryLog> Storage<L> {
+impl<L: EntryLog> RaftStorage<L> {
     /// A storage over a log whose entries up to `hard.commit` are applied.
     pub(super) fn new(log: L, hard: HardState) -> Self {
         let (mut changes, mut tables) = (BTreeSet::new(), BTreeSet::new());
         for index in hard.commit + 1..=log.last_index() {
             match log.entry(index).map(|d| d.kind) {
-                Some(Kind::Change) => changes.insert(index),
-                Some(Kind::Tables) => tables.insert(index),
+                Some(RaftEntryKind::Change) => changes.insert(index),
+                Some(RaftEntryKind::Tables) => tables.insert(index),
                 _ => false,
             };
         }
@@ -73,11 +75,11 @@ impl<L: EntryLog> Storage<L> {
     fn outline(&self, index: u64) -> Option<Entry> {
         self.log.entry(index).as_ref().map(to_entry).or_else(|| {
             let kind = match self.changes.contains(&index) {
-                true => Kind::Change,
-                false => Kind::Records,
+                true => RaftEntryKind::Change,
+                false => RaftEntryKind::Records,
             };
             let (term, position, len) = (self.log.term(index)?, 0, 0);
-            Some(to_entry(&Descriptor {
+            Some(to_entry(&EntryDescriptor {
                 index,
                 term,
                 position,
@@ -88,7 +90,7 @@ impl<L: EntryLog> Storage<L> {
     }
 }
 
-impl<L: EntryLog> raft::Storage for Storage<L> {
+impl<L: EntryLog> raft::Storage for RaftStorage<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut state = RaftState::default();
         state.hard_state.term = self.hard.term;

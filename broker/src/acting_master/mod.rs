@@ -14,20 +14,22 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use remoting::RemotingClient;
 
-use self::rule::{Members, Step, View, Watch};
-use self::sender::Sender;
-use crate::State;
-use crate::delivery::Target;
-use crate::duties::Duties;
-use crate::messaging::worker::Worker;
-use crate::role::Role;
+use self::rule::{
+    ActingMasterDecision, BrokerGroupMembers, MasterAbsenceTracker, SlaveObservation,
+};
+use self::sender::EscapeSender;
+use crate::BrokerState;
+use crate::delivery::DeliveryTarget;
+use crate::master_services::MasterServices;
+use crate::messaging::worker::ServiceThread;
+use crate::role::ReplicaRole;
 use crate::slave;
 
 /// Limit for the question to a name server for the members of the group.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn milliseconds(value: impl TryInto<u64>) -> Duration {
     Duration::from_millis(value.try_into().unwrap_or(0))
@@ -35,23 +37,24 @@ fn milliseconds(value: impl TryInto<u64>) -> Duration {
 
 /// Decides on its own thread whether this broker acts for its master.
 pub(crate) struct ActingMaster {
-    state: Arc<State>,
-    duties: Duties,
-    worker: Worker,
+    state: Arc<BrokerState>,
+    duties: MasterServices,
+    worker: ServiceThread,
 }
 
 impl ActingMaster {
-    pub(crate) fn new(state: &Arc<State>, duties: Duties) -> Self {
+    pub(crate) fn new(state: &Arc<BrokerState>, duties: MasterServices) -> Self {
         Self {
             state: Arc::clone(state),
             duties,
-            worker: Worker::new("acting-master"),
+            worker: ServiceThread::new("acting-master"),
         }
     }
 
     /// Starts the thread. A dledger group elects its master and needs none.
     pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
-        if self.state.node.role.role() != Role::Slave || self.state.node.settings.dledger.is_some()
+        if self.state.node.role.role() != ReplicaRole::Slave
+            || self.state.node.settings.dledger.is_some()
         {
             return Ok(());
         }
@@ -66,50 +69,50 @@ impl ActingMaster {
 
     fn run(&self) {
         let client = self.state.node.client();
-        let mut watch = Watch::default();
+        let mut watch = MasterAbsenceTracker::default();
         while !self.worker.is_stopped() {
             let view = self.view();
             match watch.step(&view, || self.members(&client)) {
-                Step::Begin(members) => self.begin(&client, &view, members),
-                Step::End => self.end(),
-                Step::GoOn => {}
+                ActingMasterDecision::Begin(members) => self.begin(&client, &view, members),
+                ActingMasterDecision::End => self.end(),
+                ActingMasterDecision::GoOn => {}
             }
             let every = self.state.node.config().broker_heartbeat_interval;
             self.state.acting.wait(milliseconds(every));
         }
-        if self.state.acting.acts() {
+        if self.state.acting.is_acting() {
             self.end();
         }
     }
 
-    fn view(&self) -> View {
-        let State {
+    fn view(&self) -> SlaveObservation {
+        let BrokerState {
             node,
             copies,
             link,
             acting,
             ..
         } = &*self.state;
-        let (config, role) = (node.config(), node.role.now());
-        View {
+        let (config, role) = (node.config(), node.role.current());
+        SlaveObservation {
             now: node.clock.monotonic(),
             own_id: role.broker_id,
             enabled: config.enable_slave_acting_master && config.enable_remote_escape,
             has_master: role.master.address.is_some()
-                || copies.master_answers()
-                || link.now().connected,
+                || copies.is_master_reachable()
+                || link.status().connected,
             master_returned: acting.master_returned(),
             patience: milliseconds(config.broker_not_active_timeout_millis),
         }
     }
 
     /// The members of the group according to all name servers that answer. Each may lack some.
-    fn members(&self, client: &RemotingClient) -> Option<Members> {
+    fn members(&self, client: &RemotingClient) -> Option<BrokerGroupMembers> {
         let config = &self.state.node.settings.raw;
-        let admin =
-            Admin::new(client.clone(), config.namesrv_addr.clone()).with_timeout(ASK_TIMEOUT);
+        let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
+            .with_timeout(NAMESRV_TIMEOUT);
         self.state.pools.blocking.wait(async {
-            let mut found: Option<Members> = None;
+            let mut found: Option<BrokerGroupMembers> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
                 // Name servers of 4.x do not know the request for the members of one group (901).
                 let cluster = admin.cluster_info_of(&name_server.to_string()).await;
@@ -123,11 +126,16 @@ impl ActingMaster {
         })
     }
 
-    fn begin(&self, client: &RemotingClient, view: &View, mut members: Members) {
+    fn begin(
+        &self,
+        client: &RemotingClient,
+        view: &SlaveObservation,
+        mut members: BrokerGroupMembers,
+    ) {
         members.remove(&view.own_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.
-        let taken = slave::take_progress(&self.state, client, &others);
+        let taken = slave::merge_slave_progress(&self.state, client, &others);
         self.state.pools.blocking.wait(taken);
         if !self.state.acting.begin(view.master_returned) {
             return;
@@ -135,8 +143,11 @@ impl ActingMaster {
         tracing::warn!(
             "the master of this group is gone: this slave sends delayed messages, timer messages and half messages to other masters until it is back"
         );
-        let sender = Sender::new(&self.state, self.state.masters.clone());
-        if let Err(error) = self.duties.start(&Target::OtherMasters(Arc::new(sender))) {
+        let sender = EscapeSender::new(&self.state, self.state.masters.clone());
+        if let Err(error) = self
+            .duties
+            .start(&DeliveryTarget::OtherMasters(Arc::new(sender)))
+        {
             tracing::error!(%error, "a part of the master's work does not run");
         }
     }

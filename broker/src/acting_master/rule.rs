@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// After a returning master has asked this slave to stop, it registers soon. If it does not within this time, it is
 /// gone again.
-const MASTER_MAY_NEED: Duration = Duration::from_secs(30);
+const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The registered members of the group: address by broker id.
-pub(super) type Members = BTreeMap<i64, String>;
+pub(super) type BrokerGroupMembers = BTreeMap<i64, String>;
 
 /// What a slave knows at a moment. Times are those of the monotonic clock.
 #[derive(Clone, Debug)]
-pub(super) struct View {
+pub(super) struct SlaveObservation {
     pub(super) now: Duration,
     pub(super) own_id: i64,
     /// `enableSlaveActingMaster` and `enableRemoteEscape`.
@@ -27,9 +27,9 @@ pub(super) struct View {
 
 /// What to do now.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ActingMasterDecision {
     /// Begin to act for the master. Contains the members of the group.
-    Begin(Members),
+    Begin(BrokerGroupMembers),
     /// Stop acting.
     End,
     /// Change nothing.
@@ -38,42 +38,46 @@ pub(super) enum Step {
 
 /// Remembers how long the master has been gone, and whether this slave acts for it.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct MasterAbsenceTracker {
     gone_since: Option<Duration>,
     acts: bool,
 }
 
-impl Watch {
+impl MasterAbsenceTracker {
     /// Decides what to do. `members` asks the name servers, and returns `None` if none of them answers. It is called only
     /// if the answer matters.
-    pub(super) fn step(&mut self, view: &View, members: impl FnOnce() -> Option<Members>) -> Step {
+    pub(super) fn step(
+        &mut self,
+        view: &SlaveObservation,
+        members: impl FnOnce() -> Option<BrokerGroupMembers>,
+    ) -> ActingMasterDecision {
         let returns = view
             .master_returned
-            .is_some_and(|at| view.now.saturating_sub(at) < MASTER_MAY_NEED);
+            .is_some_and(|at| view.now.saturating_sub(at) < MASTER_RETURN_GRACE);
         if !view.enabled || view.has_master || returns {
             self.gone_since = None;
             return self.end();
         }
         let since = *self.gone_since.get_or_insert(view.now);
         if view.now.saturating_sub(since) < view.patience {
-            return Step::GoOn;
+            return ActingMasterDecision::GoOn;
         }
         match members() {
             // This slave may be the only one that the name servers do not reach.
-            None => Step::GoOn,
+            None => ActingMasterDecision::GoOn,
             Some(members) if members.keys().next() != Some(&view.own_id) => self.end(),
-            Some(_) if self.acts => Step::GoOn,
+            Some(_) if self.acts => ActingMasterDecision::GoOn,
             Some(members) => {
                 self.acts = true;
-                Step::Begin(members)
+                ActingMasterDecision::Begin(members)
             }
         }
     }
 
-    fn end(&mut self) -> Step {
+    fn end(&mut self) -> ActingMasterDecision {
         match std::mem::take(&mut self.acts) {
-            true => Step::End,
-            false => Step::GoOn,
+            true => ActingMasterDecision::End,
+            false => ActingMasterDecision::GoOn,
         }
     }
 }
@@ -83,13 +87,13 @@ mod tests {
     use super::*;
 
     /// A second, what the slave knows then, the ids that name servers return, and what the slave does.
-    type Moment<'a> = (u64, fn(&mut View), Option<&'a [i64]>, &'a str);
+    type ScenarioStep<'a> = (u64, fn(&mut SlaveObservation), Option<&'a [i64]>, &'a str);
 
     /// Slave 1 in these moments.
-    fn story(steps: &[Moment<'_>]) {
-        let mut watch = Watch::default();
+    fn story(steps: &[ScenarioStep<'_>]) {
+        let mut watch = MasterAbsenceTracker::default();
         for (second, change, ids, expected) in steps {
-            let mut view = View {
+            let mut view = SlaveObservation {
                 now: Duration::from_secs(*second),
                 own_id: 1,
                 enabled: true,
@@ -100,17 +104,17 @@ mod tests {
             change(&mut view);
             let members = ids.map(|ids| ids.iter().map(|id| (*id, id.to_string())).collect());
             let done = match watch.step(&view, || members) {
-                Step::Begin(_) => "begin",
-                Step::End => "end",
-                Step::GoOn => "",
+                ActingMasterDecision::Begin(_) => "begin",
+                ActingMasterDecision::End => "end",
+                ActingMasterDecision::GoOn => "",
             };
             assert_eq!(done, *expected, "second {second}");
         }
     }
 
-    fn alone(_: &mut View) {}
+    fn alone(_: &mut SlaveObservation) {}
 
-    fn with_master(view: &mut View) {
+    fn with_master(view: &mut SlaveObservation) {
         view.has_master = true;
     }
 
@@ -135,8 +139,8 @@ mod tests {
             (10, alone, Some(&[0, 1]), ""),
             (11, alone, Some(&[1, 2]), "begin"),
         ]);
-        let mut watch = Watch::default();
-        let view = |second, own_id| View {
+        let mut watch = MasterAbsenceTracker::default();
+        let view = |second, own_id| SlaveObservation {
             now: Duration::from_secs(second),
             own_id,
             enabled: true,
@@ -145,12 +149,18 @@ mod tests {
             patience: Duration::ZERO,
         };
         let ids = |ids: &[i64]| Some(ids.iter().map(|id| (*id, String::new())).collect());
-        assert_eq!(watch.step(&view(0, 2), || ids(&[1, 2])), Step::GoOn);
+        assert_eq!(
+            watch.step(&view(0, 2), || ids(&[1, 2])),
+            ActingMasterDecision::GoOn
+        );
         assert!(matches!(
             watch.step(&view(1, 2), || ids(&[2, 3])),
-            Step::Begin(_)
+            ActingMasterDecision::Begin(_)
         ));
-        assert_eq!(watch.step(&view(2, 2), || ids(&[1, 2])), Step::End);
+        assert_eq!(
+            watch.step(&view(2, 2), || ids(&[1, 2])),
+            ActingMasterDecision::End
+        );
     }
 
     #[test]
@@ -166,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_returning_master_ends_it_before_it_is_registered() {
-        fn returned(view: &mut View) {
+        fn returned(view: &mut SlaveObservation) {
             view.master_returned = Some(Duration::from_secs(12));
         }
         story(&[
@@ -182,7 +192,7 @@ mod tests {
 
     #[test]
     fn nothing_happens_while_the_keys_are_not_set() {
-        fn off(view: &mut View) {
+        fn off(view: &mut SlaveObservation) {
             view.enabled = false;
         }
         story(&[

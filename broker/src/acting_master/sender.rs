@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
@@ -13,16 +13,16 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
 use tokio::runtime::Handle;
 
-use crate::State;
-use crate::delivery::{OtherMasters, Outgoing};
+use crate::BrokerState;
+use crate::delivery::{EscapeBridge, EscapeMessage};
 use crate::topic::perm;
 
 /// Limit for one attempt to send a message (upstream `EscapeBridge.SEND_TIMEOUT`).
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of messages that are sent at the same time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_SENDS: usize = 64;
 /// A route is asked for again after this time, or when no master has stored a message.
-const ROUTE_LIFE: Duration = Duration::from_secs(10);
+const ROUTE_TTL: Duration = Duration::from_secs(10);
 /// Limit of remembered routes.
 const MAX_ROUTES: usize = 10_000;
 /// Id of a group's master.
@@ -30,7 +30,7 @@ const MASTER_ID: i64 = 0;
 
 /// A master that takes messages of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Destination {
+struct EscapeDestination {
     broker_name: String,
     address: String,
     queues: i32,
@@ -38,8 +38,8 @@ struct Destination {
 
 /// The masters of other groups that take messages of the topic. They are in the order of their names and begin with the
 /// first one behind this group, so that several groups without a master choose different ones.
-fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<Destination> {
-    let mut found: Vec<Destination> = route
+fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination> {
+    let mut found: Vec<EscapeDestination> = route
         .queue_datas
         .iter()
         .filter(|queues| queues.broker_name != own_name)
@@ -47,7 +47,7 @@ fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<Destination> {
         .filter_map(|queues| {
             let mut groups = route.broker_datas.iter();
             let group = groups.find(|group| group.broker_name == queues.broker_name)?;
-            Some(Destination {
+            Some(EscapeDestination {
                 broker_name: queues.broker_name.clone(),
                 address: group.broker_addrs.get(&MASTER_ID)?.clone(),
                 queues: queues.write_queue_nums,
@@ -61,7 +61,11 @@ fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<Destination> {
 }
 
 /// The send of this message to a master. Messages of one queue stay together.
-fn request(message: &Outgoing<'_>, to: &Destination, inner_group: &str) -> RemotingCommand {
+fn request(
+    message: &EscapeMessage<'_>,
+    to: &EscapeDestination,
+    inner_group: &str,
+) -> RemotingCommand {
     let record = &message.record;
     let group = record
         .property(property::PGROUP)
@@ -104,21 +108,21 @@ fn is_stored(code: i32) -> bool {
 }
 
 /// See the description of this file.
-pub(super) struct Sender {
-    admin: Admin,
+pub(super) struct EscapeSender {
+    admin: AdminClient,
     runtime: Handle,
     own_name: String,
     /// Producer group of messages that have none.
     inner_group: String,
-    routes: Mutex<HashMap<String, (Instant, Vec<Destination>)>>,
+    routes: Mutex<HashMap<String, (Instant, Vec<EscapeDestination>)>>,
 }
 
-impl Sender {
-    pub(super) fn new(state: &State, client: RemotingClient) -> Self {
+impl EscapeSender {
+    pub(super) fn new(state: &BrokerState, client: RemotingClient) -> Self {
         let config = &state.node.settings.raw;
         let (name, id) = (&config.broker_name, config.broker_id);
         Self {
-            admin: Admin::new(client, config.namesrv_addr.clone()).with_timeout(SEND_TIMEOUT),
+            admin: AdminClient::new(client, config.namesrv_addr.clone()).with_timeout(SEND_TIMEOUT),
             runtime: state.pools.blocking.runtime().clone(),
             own_name: name.clone(),
             inner_group: format!("InnerProducerGroup_{name}_{id}"),
@@ -126,10 +130,10 @@ impl Sender {
         }
     }
 
-    async fn find_destinations(&self, topic: &str) -> Result<Vec<Destination>, String> {
+    async fn find_destinations(&self, topic: &str) -> Result<Vec<EscapeDestination>, String> {
         let known = self.routes.lock().get(topic).cloned();
         if let Some((asked, known)) = known
-            && asked.elapsed() < ROUTE_LIFE
+            && asked.elapsed() < ROUTE_TTL
         {
             return Ok(known);
         }
@@ -145,7 +149,11 @@ impl Sender {
     }
 
     /// Tries one master after the other.
-    async fn send_one(&self, message: &Outgoing<'_>, to: &[Destination]) -> Result<(), String> {
+    async fn send_one(
+        &self,
+        message: &EscapeMessage<'_>,
+        to: &[EscapeDestination],
+    ) -> Result<(), String> {
         let mut last = None;
         for to in to {
             let answer = self
@@ -174,10 +182,10 @@ impl Sender {
     }
 }
 
-impl OtherMasters for Sender {
-    fn send(&self, messages: &[Outgoing<'_>]) -> Vec<Result<(), String>> {
+impl EscapeBridge for EscapeSender {
+    fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), String>> {
         let mut outcomes = Vec::with_capacity(messages.len());
-        for messages in messages.chunks(AT_ONCE) {
+        for messages in messages.chunks(MAX_CONCURRENT_SENDS) {
             let sent = self.runtime.block_on(async {
                 let mut destinations = HashMap::new();
                 for message in messages {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broker_raft::member::{STALL_TICKS, TICK_MS};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use store::Store;
+use store::MessageStore;
 
 /// The group's thread hangs if it has not finished a loop for this long. A log that has accepted nothing for this long
 /// counts as full.
@@ -14,7 +14,7 @@ const STALL: Duration = Duration::from_millis(STALL_TICKS * TICK_MS);
 const FLUSH_STALL: Duration = Duration::from_secs(30);
 
 /// Notes when the group's thread last finished a loop, so that other threads can see whether it hangs.
-pub(super) struct Pulse {
+pub(super) struct DriverWatchdog {
     began: Instant,
     last_ms: AtomicU64,
     /// Whether the broker lost its role because the thread hung.
@@ -23,7 +23,7 @@ pub(super) struct Pulse {
     end: Condvar,
 }
 
-impl Pulse {
+impl DriverWatchdog {
     pub(super) fn new() -> Self {
         Self {
             began: Instant::now(),
@@ -44,7 +44,7 @@ impl Pulse {
     }
 
     /// Whether the thread hangs.
-    pub(super) fn hangs(&self) -> bool {
+    pub(super) fn is_stalled(&self) -> bool {
         let last = self.last_ms.load(Ordering::Acquire);
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= STALL
     }
@@ -72,7 +72,7 @@ impl Pulse {
 
 /// State of the log at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogState {
+pub(super) struct LogHealthSample {
     /// False while the disk is full.
     pub(super) writable: bool,
     /// Whether the log is below its own limits and accepts appends.
@@ -81,11 +81,11 @@ pub(super) struct LogState {
     pub(super) flushed: u64,
 }
 
-impl LogState {
-    pub(super) fn of(store: &Store) -> Self {
+impl LogHealthSample {
+    pub(super) fn of(store: &MessageStore) -> Self {
         Self {
             writable: store.writable().is_ok(),
-            has_room: store.has_room(1),
+            has_room: store.has_capacity(1),
             written: store.written(),
             flushed: store.flushed(),
         }
@@ -93,14 +93,14 @@ impl LogState {
 }
 
 /// Decides whether the log accepts appends, and since when.
-pub(super) struct Room {
+pub(super) struct LogCapacityMonitor {
     flush_due_after: Duration,
     full_since: Option<Instant>,
     flushed: u64,
     flushed_at: Instant,
 }
 
-impl Room {
+impl LogCapacityMonitor {
     /// `flush_due_after` is the longest time until written data is flushed (`flushCommitLogThoroughInterval`).
     pub(super) fn new(flush_due_after: Duration, now: Instant) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Room {
     /// Whether the log accepts appends. It does not while the disk is full. If it is only at a limit of its own,
     /// because its disk is slower than its senders, it usually accepts appends again in a moment. If its background
     /// flushes hang, it will soon accept none.
-    pub(super) fn look(&mut self, log: LogState, now: Instant) -> bool {
+    pub(super) fn accepts_appends(&mut self, log: LogHealthSample, now: Instant) -> bool {
         self.full_since = match log.has_room {
             true => None,
             false => self.full_since.or(Some(now)),
@@ -135,8 +135,8 @@ mod tests {
     const DUE: Duration = Duration::from_secs(10);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn log(written: u64, flushed: u64) -> LogState {
-        LogState {
+    fn log(written: u64, flushed: u64) -> LogHealthSample {
+        LogHealthSample {
             writable: true,
             has_room: true,
             written,
@@ -147,42 +147,51 @@ mod tests {
     #[test]
     fn a_full_disk_is_no_room_at_once_and_a_bound_of_the_log_only_after_a_while() {
         let now = Instant::now();
-        let mut room = Room::new(DUE, now);
-        let full = LogState {
+        let mut room = LogCapacityMonitor::new(DUE, now);
+        let full = LogHealthSample {
             writable: false,
             ..log(9, 9)
         };
-        assert!(!room.look(full, now));
-        assert!(room.look(log(9, 9), now));
-        let bounded = LogState {
+        assert!(!room.accepts_appends(full, now));
+        assert!(room.accepts_appends(log(9, 9), now));
+        let bounded = LogHealthSample {
             has_room: false,
             ..log(9, 9)
         };
-        assert!(room.look(bounded, now));
-        assert!(room.look(bounded, now + STALL - SECOND));
-        assert!(room.look(log(9, 9), now + STALL - SECOND));
-        assert!(room.look(bounded, now + STALL), "it took something since");
-        assert!(!room.look(bounded, now + 2 * STALL));
+        assert!(room.accepts_appends(bounded, now));
+        assert!(room.accepts_appends(bounded, now + STALL - SECOND));
+        assert!(room.accepts_appends(log(9, 9), now + STALL - SECOND));
+        assert!(
+            room.accepts_appends(bounded, now + STALL),
+            "it took something since"
+        );
+        assert!(!room.accepts_appends(bounded, now + 2 * STALL));
     }
 
     #[test]
     fn a_background_flush_that_hangs_is_no_room_in_the_end() {
         let now = Instant::now();
-        let mut room = Room::new(DUE, now);
+        let mut room = LogCapacityMonitor::new(DUE, now);
         let late = DUE + FLUSH_STALL;
-        assert!(room.look(log(9, 9), now + 5 * late), "nothing to flush");
+        assert!(
+            room.accepts_appends(log(9, 9), now + 5 * late),
+            "nothing to flush"
+        );
         let now = now + 5 * late;
-        assert!(room.look(log(20, 9), now + late - SECOND));
-        assert!(!room.look(log(20, 9), now + late));
-        assert!(room.look(log(30, 15), now + late), "slow, but it goes on");
-        assert!(room.look(log(30, 15), now + 2 * late - SECOND));
+        assert!(room.accepts_appends(log(20, 9), now + late - SECOND));
+        assert!(!room.accepts_appends(log(20, 9), now + late));
+        assert!(
+            room.accepts_appends(log(30, 15), now + late),
+            "slow, but it goes on"
+        );
+        assert!(room.accepts_appends(log(30, 15), now + 2 * late - SECOND));
     }
 
     #[test]
     fn a_thread_that_comes_round_does_not_hang() {
-        let pulse = Pulse::new();
+        let pulse = DriverWatchdog::new();
         pulse.beat();
-        assert!(!pulse.hangs());
+        assert!(!pulse.is_stalled());
         assert!(!pulse.ended_within(Duration::ZERO));
         pulse.end();
         assert!(pulse.ended_within(Duration::MAX));

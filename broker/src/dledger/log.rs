@@ -8,19 +8,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker_raft::entry::{Base, Descriptor, EntryLog, HardState, Kind, StateFile};
-use broker_raft::gate::{Closed, Gate};
-use store::{EntryId, FRAME_HEADER, Frame, FrameStamp, LastStop, PutError, SlotFile, Store};
+use broker_raft::entry::{
+    EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
+};
+use broker_raft::gate::{GateClosed, ProposalGate};
+use store::{
+    EntryId, FRAME_HEADER, FrameAppendHook, LastShutdown, MessageStore, PutError, RaftFrame,
+    SlotFile,
+};
 
 /// Limit for the flush at start of what the log contains.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time to wait for a slow disk before entries of the leader are refused. After such a wait the member refuses at once
 /// for the same time, because heartbeats and votes cannot be handled while it waits.
-const ROOM_PATIENCE: Duration = Duration::from_millis(50);
-const ROOM_REST: Duration = Duration::from_millis(200);
+const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
+const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
 // The store changes these kinds when it restores a log.
-const _: () = assert!(Kind::Empty as u32 == Frame::EMPTY && Kind::Change as u32 == Frame::CHANGE);
+const _: () = assert!(
+    RaftEntryKind::Empty as u32 == RaftFrame::EMPTY
+        && RaftEntryKind::Change as u32 == RaftFrame::CHANGE
+);
 
 fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
@@ -28,8 +36,8 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
 
 /// The store as the log of a group. Frames that the send path appended and that are not yet entries lie behind the last
 /// entry.
-pub struct StoreLog {
-    store: Arc<Store>,
+pub struct RaftCommitLog {
+    store: Arc<MessageStore>,
     /// Whether an entry counts as persisted when it is flushed, or already when it is written.
     flushed: bool,
     last: u64,
@@ -39,10 +47,10 @@ pub struct StoreLog {
     refused: Option<Instant>,
 }
 
-impl StoreLog {
+impl RaftCommitLog {
     /// Wraps a store that was just opened. It first flushes what the log contains, so that all of it counts as
     /// persisted.
-    pub fn new(store: Arc<Store>, flushed: bool) -> io::Result<Self> {
+    pub fn new(store: Arc<MessageStore>, flushed: bool) -> io::Result<Self> {
         let end = store.written();
         if flushed && !store.wait_flushed(end, FLUSH_TIMEOUT) {
             return Err(io::Error::other("the existing log could not be flushed"));
@@ -73,7 +81,7 @@ impl StoreLog {
         self.unpersisted.push_back((index, end));
     }
 
-    fn frame(&self, entry: &Descriptor) -> io::Result<Frame> {
+    fn frame(&self, entry: &EntryDescriptor) -> io::Result<RaftFrame> {
         self.store
             .frame(entry.index)
             .map_err(failed)?
@@ -82,10 +90,10 @@ impl StoreLog {
     }
 }
 
-impl EntryLog for StoreLog {
-    fn base(&self) -> Base {
+impl EntryLog for RaftCommitLog {
+    fn base(&self) -> RaftLogBase {
         let (EntryId { index, term }, position) = self.store.log_start();
-        Base {
+        RaftLogBase {
             index,
             term,
             position,
@@ -103,52 +111,55 @@ impl EntryLog for StoreLog {
         self.store.entry_term(index).ok().flatten()
     }
 
-    fn entry(&self, index: u64) -> Option<Descriptor> {
+    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
         if index > self.last {
             return None;
         }
         let frame = self.store.frame(index).ok().flatten()?;
-        Some(Descriptor {
+        Some(EntryDescriptor {
             index: frame.index,
             term: frame.term,
             position: frame.position,
             len: frame.len,
-            kind: Kind::from_u8(u8::try_from(frame.kind).ok()?)?,
+            kind: RaftEntryKind::from_u8(u8::try_from(frame.kind).ok()?)?,
         })
     }
 
-    fn read(&self, entry: &Descriptor, out: &mut Vec<u8>) -> io::Result<()> {
+    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
         let frame = self.frame(entry)?;
         self.store.read_frame(&frame, out).map_err(failed)
     }
 
-    fn payload(&self, entry: &Descriptor) -> io::Result<Vec<u8>> {
+    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.read(entry, &mut bytes)?;
         Ok(bytes.split_off(FRAME_HEADER))
     }
 
-    fn verify(&self, entry: &Descriptor, frame: &[u8]) -> bool {
-        Frame::parse(frame).is_some_and(|f| {
+    fn verify(&self, entry: &EntryDescriptor, frame: &[u8]) -> bool {
+        RaftFrame::parse(frame).is_some_and(|f| {
             f.index == entry.index
                 && f.term == entry.term
                 && f.position == entry.position
                 && f.len == entry.len
                 && f.kind == u32::from(entry.kind as u8)
-                && f.vouches_for(frame)
+                && f.verify(frame)
         })
     }
 
     fn has_room(&mut self, bytes: u64) -> bool {
-        if !self.store.has_room(bytes) {
+        if !self.store.has_capacity(bytes) {
             // Writing what is appended frees room in the tail ring.
             self.store.drive();
         }
-        let rests = self.refused.is_some_and(|at| at.elapsed() < ROOM_REST);
-        if !self.store.has_room(bytes) && !rests {
-            self.store.wait_flushed(self.store.written(), ROOM_PATIENCE);
+        let rests = self
+            .refused
+            .is_some_and(|at| at.elapsed() < CAPACITY_BACKOFF);
+        if !self.store.has_capacity(bytes) && !rests {
+            self.store
+                .wait_flushed(self.store.written(), CAPACITY_WAIT_TIMEOUT);
         }
-        if self.store.has_room(bytes) {
+        if self.store.has_capacity(bytes) {
             self.refused = None;
             return true;
         }
@@ -163,9 +174,9 @@ impl EntryLog for StoreLog {
         false
     }
 
-    fn append(&mut self, entry: &Descriptor, frame: &[u8]) -> io::Result<()> {
-        let header = Frame::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
-        if !self.store.follows() {
+    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()> {
+        let header = RaftFrame::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
+        if !self.store.is_following() {
             self.store.close_gate();
             self.store.follow_log().map_err(failed)?;
         }
@@ -178,9 +189,9 @@ impl EntryLog for StoreLog {
         &mut self,
         index: u64,
         term: u64,
-        kind: Kind,
+        kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<Descriptor> {
+    ) -> io::Result<EntryDescriptor> {
         let frame = self
             .store
             .append_entry(term, u32::from(kind as u8), payload)
@@ -192,7 +203,7 @@ impl EntryLog for StoreLog {
             )));
         }
         self.added(index, frame.end());
-        Ok(Descriptor {
+        Ok(EntryDescriptor {
             index,
             term,
             position: frame.position,
@@ -201,7 +212,7 @@ impl EntryLog for StoreLog {
         })
     }
 
-    fn adopt(&mut self, entry: &Descriptor) -> io::Result<()> {
+    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()> {
         if entry.index != self.last + 1 {
             return Err(io::Error::other(format!(
                 "entry {} does not follow entry {}",
@@ -209,7 +220,7 @@ impl EntryLog for StoreLog {
             )));
         }
         // The thread that appends this frame has counted it already and may still be copying its bytes.
-        self.store.appended_up_to(entry.end());
+        self.store.wait_appended(entry.end());
         self.added(entry.index, entry.end());
         Ok(())
     }
@@ -224,7 +235,7 @@ impl EntryLog for StoreLog {
         Ok(())
     }
 
-    fn reset(&mut self, base: Base) -> io::Result<()> {
+    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
         let entry = EntryId {
             index: base.index,
             term: base.term,
@@ -248,22 +259,24 @@ impl EntryLog for StoreLog {
 }
 
 /// Gives each frame of the send path its place in the group's log.
-pub(super) struct Stamper {
-    pub(super) gate: Arc<Gate>,
+pub(super) struct RaftFrameStamper {
+    pub(super) gate: Arc<ProposalGate>,
     pub(super) wake: Box<dyn Fn() + Send + Sync>,
 }
 
-impl FrameStamp for Stamper {
+impl FrameAppendHook for RaftFrameStamper {
     fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError> {
-        let kind = u8::try_from(kind).ok().and_then(Kind::from_u8);
+        let kind = u8::try_from(kind).ok().and_then(RaftEntryKind::from_u8);
         let kind = kind.ok_or(PutError::NotLeader)?;
         let stamped = self
             .gate
             .stamp_as(entry.term, entry.index, kind, position, len)
             .map_err(|why| match why {
-                Closed::NotLeader => PutError::NotLeader,
-                Closed::Paused => PutError::Busy("the group is changing its members or its leader"),
-                Closed::Full => PutError::Busy(
+                GateClosed::NotLeader => PutError::NotLeader,
+                GateClosed::Paused => {
+                    PutError::Busy("the group is changing its members or its leader")
+                }
+                GateClosed::Full => PutError::Busy(
                     "too many messages are waiting for the other members of the group",
                 ),
             })?;
@@ -276,7 +289,7 @@ impl FrameStamp for Stamper {
 
 /// Content of the member's state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Saved {
+pub struct PersistedRaftState {
     /// The hard state of Raft.
     pub hard: HardState,
     /// A position up to which the log was committed when the file was written.
@@ -287,16 +300,16 @@ pub struct Saved {
     flushed: bool,
 }
 
-impl Saved {
+impl PersistedRaftState {
     /// Whether the log, which ended at `end` when it was opened, may lack entries that this member acknowledged. That
     /// is so if they were only in memory when the machine went down, or if entries known to be committed are missing.
     /// The store's own files do not show this: they are synced later than a vote, and they do not contain the flush
     /// mode.
-    pub fn may_have_lost(&self, last_stop: LastStop, end: u64) -> bool {
+    pub fn may_have_lost(&self, last_stop: LastShutdown, end: u64) -> bool {
         let memory_lost = match last_stop {
-            LastStop::Clean => false,
-            LastStop::Killed => !store::is_same_boot(&self.boot_id),
-            LastStop::PowerLost => true,
+            LastShutdown::Clean => false,
+            LastShutdown::Killed => !store::is_same_boot(&self.boot_id),
+            LastShutdown::PowerLost => true,
         };
         (memory_lost && !self.flushed) || end < self.committed
     }
@@ -307,11 +320,11 @@ impl Saved {
 /// before it.
 ///
 /// | committed position 8 | boot id 16 | SYNC_FLUSH 1 | hard state |
-pub struct FileState {
+pub struct RaftStateFile {
     folder: PathBuf,
     file: SlotFile,
     committed: Arc<AtomicU64>,
-    store: Arc<Store>,
+    store: Arc<MessageStore>,
     boot_id: [u8; 16],
     flushed: bool,
 }
@@ -320,10 +333,15 @@ fn state_path(folder: &Path) -> PathBuf {
     folder.join("state")
 }
 
-impl FileState {
+impl RaftStateFile {
     /// `committed`, a position in `store`, is read at each save. `flushed` says whether this member acknowledges only
     /// entries that are on disk.
-    pub fn new(folder: &Path, committed: Arc<AtomicU64>, store: Arc<Store>, flushed: bool) -> Self {
+    pub fn new(
+        folder: &Path,
+        committed: Arc<AtomicU64>,
+        store: Arc<MessageStore>,
+        flushed: bool,
+    ) -> Self {
         Self {
             folder: folder.to_owned(),
             file: SlotFile::new(state_path(folder)),
@@ -335,7 +353,7 @@ impl FileState {
     }
 
     /// Reads the state file of this folder; `None` without a file.
-    pub fn load(folder: &Path) -> io::Result<Option<Saved>> {
+    pub fn load(folder: &Path) -> io::Result<Option<PersistedRaftState>> {
         let path = state_path(folder);
         let damaged = || {
             io::Error::other(format!(
@@ -352,11 +370,11 @@ impl FileState {
     }
 }
 
-fn decode(bytes: &[u8]) -> Option<Saved> {
+fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
     let (position, rest) = bytes.split_first_chunk::<8>()?;
     let (boot_id, rest) = rest.split_first_chunk::<16>()?;
     let (flushed, state) = rest.split_first_chunk::<1>()?;
-    Some(Saved {
+    Some(PersistedRaftState {
         hard: HardState::decode(state)?,
         committed: u64::from_be_bytes(*position),
         boot_id: *boot_id,
@@ -364,7 +382,7 @@ fn decode(bytes: &[u8]) -> Option<Saved> {
     })
 }
 
-impl StateFile for FileState {
+impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
         // The other members may have committed entries that are only in this member's memory. If a power cut takes
         // them, that must not look like the loss of entries that this member acknowledged.
@@ -384,35 +402,35 @@ impl StateFile for FileState {
 
 #[cfg(test)]
 mod tests {
-    use broker_raft::entry::{Conf, Standing};
+    use broker_raft::entry::{Membership, RecoveryState};
 
     use super::*;
 
     /// A store whose log is written and flushed up to this position.
-    fn log_up_to(position: u64, folder: &Path) -> Arc<Store> {
+    fn log_up_to(position: u64, folder: &Path) -> Arc<MessageStore> {
         let mut config = store::StoreConfig::new(folder.join("store"));
         config.segment_size = 4096;
         config.message_index_enable = false;
-        let store = Store::open(config, Arc::new(store::SystemClock)).unwrap();
+        let store = MessageStore::open(config, Arc::new(store::SystemClock)).unwrap();
         store.start_at(position).unwrap();
         store
     }
 
-    fn saved(folder: &Path, flushed: bool) -> Saved {
+    fn saved(folder: &Path, flushed: bool) -> PersistedRaftState {
         let hard = HardState {
             term: 3,
             vote: 2,
             commit: 70,
-            standing: Standing::Sound,
+            standing: RecoveryState::Recovered,
             session: 9,
-            confs: vec![(0, Conf::of_voters([(1, "a:1".to_owned())]))],
+            confs: vec![(0, Membership::of_voters([(1, "a:1".to_owned())]))],
         };
         let committed = Arc::new(AtomicU64::new(4096));
         let log = tempfile::tempdir().unwrap();
         let store = log_up_to(8192, log.path());
-        let mut file = FileState::new(folder, committed, store, flushed);
+        let mut file = RaftStateFile::new(folder, committed, store, flushed);
         file.save(&hard).unwrap();
-        let saved = FileState::load(folder).unwrap().unwrap();
+        let saved = RaftStateFile::load(folder).unwrap().unwrap();
         assert_eq!((&saved.hard, saved.committed), (&hard, 4096));
         saved
     }
@@ -427,34 +445,37 @@ mod tests {
             let log = tempfile::tempdir().unwrap();
             let store = log_up_to(4096, log.path());
             let committed = Arc::new(AtomicU64::new(20_000));
-            let mut file = FileState::new(dir.path(), committed, store, flushed);
+            let mut file = RaftStateFile::new(dir.path(), committed, store, flushed);
             file.save(&hard).unwrap();
-            let saved = FileState::load(dir.path()).unwrap().unwrap();
+            let saved = RaftStateFile::load(dir.path()).unwrap().unwrap();
             assert_eq!(saved.committed, 4096);
-            assert!(!saved.may_have_lost(LastStop::Clean, 4096));
+            assert!(!saved.may_have_lost(LastShutdown::Clean, 4096));
         }
     }
 
     #[test]
     fn what_was_in_memory_only_is_lost_with_the_machine_whatever_the_flush_mode_is_now() {
         let dir = tempfile::tempdir().unwrap();
-        let lost = |saved: &Saved, stop| saved.may_have_lost(stop, 5000);
+        let lost = |saved: &PersistedRaftState, stop| saved.may_have_lost(stop, 5000);
         let mut asynchronous = saved(dir.path(), false);
-        assert!(!lost(&asynchronous, LastStop::Killed));
-        assert!(lost(&asynchronous, LastStop::PowerLost), "its disk failed");
+        assert!(!lost(&asynchronous, LastShutdown::Killed));
+        assert!(
+            lost(&asynchronous, LastShutdown::PowerLost),
+            "its disk failed"
+        );
         asynchronous.boot_id[0] ^= 1;
         assert!(
-            lost(&asynchronous, LastStop::Killed),
+            lost(&asynchronous, LastShutdown::Killed),
             "the store cannot know yet"
         );
         assert!(
-            !lost(&asynchronous, LastStop::Clean),
+            !lost(&asynchronous, LastShutdown::Clean),
             "before the machine went down"
         );
         let mut synchronous = saved(dir.path(), true);
         synchronous.boot_id[0] ^= 1;
         assert!(
-            !lost(&synchronous, LastStop::PowerLost),
+            !lost(&synchronous, LastShutdown::PowerLost),
             "all of it was on disk"
         );
     }
@@ -464,15 +485,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for flushed in [false, true] {
             let saved = saved(dir.path(), flushed);
-            assert!(saved.may_have_lost(LastStop::Clean, 4095));
-            assert!(!saved.may_have_lost(LastStop::Clean, 4096));
+            assert!(saved.may_have_lost(LastShutdown::Clean, 4095));
+            assert!(!saved.may_have_lost(LastShutdown::Clean, 4096));
         }
     }
 
     #[test]
     fn a_damaged_state_is_refused_and_none_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(FileState::load(dir.path()).unwrap(), None);
+        assert_eq!(RaftStateFile::load(dir.path()).unwrap(), None);
         saved(dir.path(), false);
         let path = state_path(dir.path());
         let bytes = fs::read(&path).unwrap();
@@ -481,9 +502,9 @@ mod tests {
             let mut bad = bytes.clone();
             bad[at] ^= 0x10;
             fs::write(&path, &bad).unwrap();
-            assert!(FileState::load(dir.path()).is_err(), "byte {at}");
+            assert!(RaftStateFile::load(dir.path()).is_err(), "byte {at}");
             fs::write(&path, &bytes[..at]).unwrap();
-            assert!(FileState::load(dir.path()).is_err(), "cut at {at}");
+            assert!(RaftStateFile::load(dir.path()).is_err(), "cut at {at}");
         }
     }
 }

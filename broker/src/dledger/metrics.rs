@@ -1,13 +1,13 @@
 //! The group's rows in `/metrics` and in the runtime information.
 
 use protocol::body::DLedgerState;
-use remoting::metrics::Page;
+use remoting::metrics::MetricsPage;
 
-use super::service::Group;
+use super::service::DLedgerHandle;
 
-impl Group {
+impl DLedgerHandle {
     /// Appends the metrics of this member.
-    pub(crate) fn write_metrics(&self, page: &mut Page) {
+    pub(crate) fn write_metrics(&self, page: &mut MetricsPage) {
         let report = self.report();
         let states = [
             DLedgerState::Follower,

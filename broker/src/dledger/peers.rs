@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use broker_raft::entry::MAX_MEMBERS;
 use parking_lot::Mutex;
 
-use super::transport::Identity;
+use super::transport::PeerIdentity;
 use crate::config::name_of;
 
 /// Limit of remembered greetings: any program that reaches the port can connect with any id.
-const MAX_TOLD: usize = 4 * MAX_MEMBERS;
+const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;
 
 /// This member, and the reports of the others.
-pub(super) struct Peers {
-    own: Identity,
-    told: Mutex<BTreeMap<u64, Identity>>,
+pub(super) struct PeerIdentities {
+    own: PeerIdentity,
+    told: Mutex<BTreeMap<u64, PeerIdentity>>,
 }
 
-impl Peers {
-    pub(super) fn new(own: Identity) -> Self {
+impl PeerIdentities {
+    pub(super) fn new(own: PeerIdentity) -> Self {
         Self {
             own,
             told: Mutex::default(),
@@ -26,12 +26,12 @@ impl Peers {
     }
 
     /// Notes the greeting of a member. The error says why its connection is refused.
-    pub(super) fn greeted(&self, caller: &Identity) -> Result<(), String> {
+    pub(super) fn record_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
         let before = {
             let mut told = self.told.lock();
             let before = told.insert(caller.id, caller.clone());
             // The ids of real members are small, so the highest are dropped.
-            while told.len() > MAX_TOLD {
+            while told.len() > MAX_IDENTITIES {
                 told.pop_last();
             }
             before
@@ -52,7 +52,7 @@ impl Peers {
         Ok(())
     }
 
-    fn disagrees(&self, other: &Identity) -> Option<String> {
+    fn disagrees(&self, other: &PeerIdentity) -> Option<String> {
         (other.segment_size != self.own.segment_size).then(|| {
             format!(
                 "{} has mappedFileSizeCommitLog={} and this member {}: their logs cannot be equal",
@@ -64,7 +64,7 @@ impl Peers {
     }
 
     /// Why the connection of some member is refused, if there is one.
-    pub(super) fn disagreement(&self) -> Option<String> {
+    pub(super) fn config_mismatch(&self) -> Option<String> {
         let told = self.told.lock();
         told.values().find_map(|other| self.disagrees(other))
     }
@@ -83,7 +83,7 @@ impl Peers {
     }
 }
 
-fn flush_mode(member: &Identity) -> &'static str {
+fn flush_mode(member: &PeerIdentity) -> &'static str {
     match member.sync_flush {
         true => "SYNC_FLUSH",
         false => "ASYNC_FLUSH",
@@ -94,8 +94,8 @@ fn flush_mode(member: &Identity) -> &'static str {
 mod tests {
     use super::*;
 
-    fn member(id: u64, segment_size: u64, sync_flush: bool) -> Identity {
-        Identity {
+    fn member(id: u64, segment_size: u64, sync_flush: bool) -> PeerIdentity {
+        PeerIdentity {
             id,
             group: "group".into(),
             address: format!("10.0.0.{id}:10911"),
@@ -106,33 +106,35 @@ mod tests {
 
     #[test]
     fn who_has_segments_of_another_size_is_not_listened_to_until_they_are_alike() {
-        let peers = Peers::new(member(1, 1 << 20, true));
-        assert_eq!(peers.greeted(&member(2, 1 << 20, true)), Ok(()));
-        assert_eq!(peers.disagreement(), None);
-        let why = peers.greeted(&member(3, 1 << 21, true)).unwrap_err();
+        let peers = PeerIdentities::new(member(1, 1 << 20, true));
+        assert_eq!(peers.record_handshake(&member(2, 1 << 20, true)), Ok(()));
+        assert_eq!(peers.config_mismatch(), None);
+        let why = peers
+            .record_handshake(&member(3, 1 << 21, true))
+            .unwrap_err();
         assert_eq!(
             why,
             "n2 has mappedFileSizeCommitLog=2097152 and this member 1048576: their logs cannot be equal"
         );
-        assert_eq!(peers.disagreement(), Some(why));
-        assert_eq!(peers.greeted(&member(3, 1 << 20, true)), Ok(()));
-        assert_eq!(peers.disagreement(), None);
+        assert_eq!(peers.config_mismatch(), Some(why));
+        assert_eq!(peers.record_handshake(&member(3, 1 << 20, true)), Ok(()));
+        assert_eq!(peers.config_mismatch(), None);
     }
 
     #[test]
     fn of_many_who_call_the_members_are_remembered() {
-        let peers = Peers::new(member(1, 1 << 20, true));
+        let peers = PeerIdentities::new(member(1, 1 << 20, true));
         for id in (2..5).chain(1_000..2_000) {
-            assert_eq!(peers.greeted(&member(id, 1 << 20, true)), Ok(()));
+            assert_eq!(peers.record_handshake(&member(id, 1 << 20, true)), Ok(()));
         }
-        assert_eq!(peers.told.lock().len(), MAX_TOLD);
+        assert_eq!(peers.told.lock().len(), MAX_IDENTITIES);
         assert!((2..5).all(|id| peers.address(id).is_some()));
     }
 
     #[test]
     fn who_syncs_otherwise_belongs_to_the_group_all_the_same() {
-        let peers = Peers::new(member(1, 1 << 20, true));
-        assert_eq!(peers.greeted(&member(2, 1 << 20, false)), Ok(()));
+        let peers = PeerIdentities::new(member(1, 1 << 20, true));
+        assert_eq!(peers.record_handshake(&member(2, 1 << 20, false)), Ok(()));
         assert_eq!(peers.flush(1), Some("SYNC_FLUSH"));
         assert_eq!(peers.flush(2), Some("ASYNC_FLUSH"));
         assert_eq!(peers.flush(3), None);

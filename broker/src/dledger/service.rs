@@ -1,4 +1,4 @@
-//! The member of a dledger group inside a broker: the thread that runs [`Member`] and carries out its decisions.
+//! The member of a dledger group inside a broker: the thread that runs [`RaftMember`] and carries out its decisions.
 //!
 //! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If answers are waiting whose
 //! outcome became unknown, they are sent **before** the commit position moves. Otherwise a client could get a success
@@ -13,67 +13,68 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use broker_raft::entry::{Change, Conf, EntryLog as _, HardState, Standing};
-use broker_raft::gate::Gate;
+use broker_raft::entry::{EntryLog as _, HardState, Membership, MembershipChange, RecoveryState};
+use broker_raft::gate::ProposalGate;
 use broker_raft::member::{
-    Error, Member, Output, Refused, Role, Settings, Status, TICK_MS, Unfit, Watermark,
+    CommitWatermark, LeaderIneligibility, RaftMember, RaftMemberError, RaftOutput,
+    RaftRequestError, RaftRole, RaftSettings, RaftStatus, TICK_MS,
 };
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DLedgerMember, DLedgerState, DLedgerStatus};
-use store::Store;
+use store::MessageStore;
 
-use super::health::{LogState, Pulse, Room};
-use super::log::{FileState, Saved, Stamper, StoreLog};
-use super::peers::Peers;
-use super::tables::{self, Committed, GroupTables};
-use super::transport::{Delivery, Identity, Receiver, Transport};
-use crate::State;
+use super::health::{DriverWatchdog, LogCapacityMonitor, LogHealthSample};
+use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateFile};
+use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
+use super::peers::PeerIdentities;
+use super::transport::{InboundPeerMessage, PeerIdentity, PeerTransport, TransportHandler};
+use crate::BrokerState;
 use crate::config::{DLedgerConfig, name_of};
 use crate::role::{self, MasterAddress};
 
 /// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 /// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many ticks at most.
-const MOST_TICKS_AT_ONCE: u32 = 5;
+const MAX_TICKS_AT_ONCE: u32 = 5;
 /// Limit for the answer to a question to the group's thread.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for the transfer of the leadership before a stop.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
-const WATCH_EVERY: Duration = Duration::from_millis(500);
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after the return of a member until the leader registers again. A member that comes back may have registered
 /// itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 
-type Answer<T> = mpsc::SyncSender<T>;
+type ReplySender<T> = mpsc::SyncSender<T>;
 
-enum Event {
-    Message(Delivery),
+enum DriverEvent {
+    Message(InboundPeerMessage),
     Lost(u64),
     TransportFailed,
     Retire,
-    Transfer(Option<u64>, Answer<Result<(), Refused>>),
-    Change(Change, Answer<Result<(), Refused>>),
+    Transfer(Option<u64>, ReplySender<Result<(), RaftRequestError>>),
+    Change(MembershipChange, ReplySender<Result<(), RaftRequestError>>),
     Stop,
 }
 
 #[derive(Default)]
-struct Inbox {
-    events: Mutex<Events>,
+struct DriverInbox {
+    events: Mutex<DriverEventQueue>,
     came: Condvar,
 }
 
 /// Messages to the group's thread. The transport limits the bytes of each member's messages; other events are rare.
 #[derive(Default)]
-struct Events {
-    queue: VecDeque<Event>,
+struct DriverEventQueue {
+    queue: VecDeque<DriverEvent>,
     poked: bool,
     /// The thread has ended, and nothing takes events any more.
     closed: bool,
 }
 
-impl Inbox {
-    fn push(&self, event: Event) {
+impl DriverInbox {
+    fn push(&self, event: DriverEvent) {
         let mut events = self.events.lock();
         if events.closed {
             return;
@@ -83,7 +84,7 @@ impl Inbox {
     }
 
     /// Wakes the thread to look at frames or watermarks.
-    fn poke(&self) {
+    fn wake(&self) {
         let mut events = self.events.lock();
         if !std::mem::replace(&mut events.poked, true) {
             self.came.notify_one();
@@ -96,7 +97,7 @@ impl Inbox {
         events.queue.clear();
     }
 
-    fn take(&self, until: Instant) -> VecDeque<Event> {
+    fn take(&self, until: Instant) -> VecDeque<DriverEvent> {
         let mut events = self.events.lock();
         while events.queue.is_empty() && !events.poked {
             if self.came.wait_until(&mut events, until).timed_out() {
@@ -108,67 +109,71 @@ impl Inbox {
     }
 }
 
-struct Ears {
-    inbox: Arc<Inbox>,
-    peers: Arc<Peers>,
+struct PeerReceiver {
+    inbox: Arc<DriverInbox>,
+    peers: Arc<PeerIdentities>,
 }
 
-impl Receiver for Ears {
-    fn message(&self, delivery: Delivery) {
-        self.inbox.push(Event::Message(delivery));
+impl TransportHandler for PeerReceiver {
+    fn on_message(&self, delivery: InboundPeerMessage) {
+        self.inbox.push(DriverEvent::Message(delivery));
     }
 
-    fn lost(&self, id: u64) {
-        self.inbox.push(Event::Lost(id));
+    fn on_peer_lost(&self, id: u64) {
+        self.inbox.push(DriverEvent::Lost(id));
     }
 
-    fn failed(&self) {
-        self.inbox.push(Event::TransportFailed);
+    fn on_failure(&self) {
+        self.inbox.push(DriverEvent::TransportFailed);
     }
 
-    fn greeted(&self, caller: &Identity) -> Result<(), String> {
-        self.peers.greeted(caller)?;
+    fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
+        self.peers.record_handshake(caller)?;
         // The greeting may contain the leader's main address, which the group's thread may be waiting for.
-        self.inbox.poke();
+        self.inbox.wake();
         Ok(())
     }
 }
 
 /// The broker's handle on its dledger group.
-pub struct Group {
+pub struct DLedgerHandle {
     config: DLedgerConfig,
-    inbox: Arc<Inbox>,
-    status: Arc<Mutex<Option<Status>>>,
+    inbox: Arc<DriverInbox>,
+    status: Arc<Mutex<Option<RaftStatus>>>,
     failure: Arc<Mutex<Option<String>>>,
-    pulse: Arc<Pulse>,
-    peers: Arc<Peers>,
-    store: Arc<Store>,
-    tables: Arc<GroupTables>,
+    pulse: Arc<DriverWatchdog>,
+    peers: Arc<PeerIdentities>,
+    store: Arc<MessageStore>,
+    tables: Arc<ReplicatedMetadata>,
     threads: Mutex<Vec<std::thread::JoinHandle<()>>>,
 }
 
 /// What is read before the store is opened.
-pub struct Prepared {
+pub struct DLedgerBootstrap {
     /// The folder of the log and of the state file.
     pub folder: PathBuf,
     /// A position up to which the log is committed.
     pub committed: u64,
-    saved: Option<Saved>,
+    saved: Option<PersistedRaftState>,
     /// How much of the topics and groups was saved beside the log.
-    pub tables: Option<tables::Saved>,
+    pub tables: Option<metadata::MetadataCheckpoint>,
     /// The log was restored from a backup, and no member has begun with it yet.
     pub restored: bool,
     listener: std::net::TcpListener,
 }
 
 /// Reads the state file and binds the port, before the store is opened.
-pub fn prepare(config: &DLedgerConfig, folder: PathBuf, bind: SocketAddr) -> io::Result<Prepared> {
+pub fn prepare(
+    config: &DLedgerConfig,
+    folder: PathBuf,
+    bind: SocketAddr,
+) -> io::Result<DLedgerBootstrap> {
     debug_assert!(config.peers.contains_key(&config.id));
     let (listener, _) = remoting::listen::bind(bind)?;
-    let saved = FileState::load(&folder)?;
+    let saved = RaftStateFile::load(&folder)?;
     let restored = saved.is_none() && folder.join(store::RESTORED).exists();
-    Ok(Prepared {
-        tables: tables::Saved::load(&folder).map_err(io::Error::other)?,
+    Ok(DLedgerBootstrap {
+        tables: metadata::MetadataCheckpoint::load(&folder).map_err(io::Error::other)?,
         folder,
         committed: match &saved {
             Some(saved) => saved.committed,
@@ -182,52 +187,55 @@ pub fn prepare(config: &DLedgerConfig, folder: PathBuf, bind: SocketAddr) -> io:
     })
 }
 
-impl Group {
+impl DLedgerHandle {
     /// Starts the member's thread.
     pub fn start(
-        broker: &Arc<State>,
-        prepared: Prepared,
+        broker: &Arc<BrokerState>,
+        prepared: DLedgerBootstrap,
         config: DLedgerConfig,
-        tables: Arc<GroupTables>,
+        tables: Arc<ReplicatedMetadata>,
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
         let flushed =
             broker.node.settings.raw.flush_disk_type == crate::config::FlushDiskType::SyncFlush;
-        let inbox = Arc::new(Inbox::default());
-        let gate = Arc::new(Gate::new(MAX_UNCOMMITTED_BYTES));
+        let inbox = Arc::new(DriverInbox::default());
+        let gate = Arc::new(ProposalGate::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
-        store.set_frame_stamp(Arc::new(Stamper {
+        store.set_frame_append_hook(Arc::new(RaftFrameStamper {
             gate: Arc::clone(&gate),
-            wake: Box::new(move || waker.poke()),
+            wake: Box::new(move || waker.wake()),
         }));
         let waker = Arc::clone(&inbox);
-        store.on_watermark(Box::new(move |_| waker.poke()));
-        let log = StoreLog::new(Arc::clone(&store), flushed)?;
+        store.on_watermark(Box::new(move |_| waker.wake()));
+        let log = RaftCommitLog::new(Arc::clone(&store), flushed)?;
         let committed = prepared.committed.min(store.written());
         let committed = Arc::new(AtomicU64::new(committed));
-        let state_file = FileState::new(
+        let state_file = RaftStateFile::new(
             &prepared.folder,
             Arc::clone(&committed),
             Arc::clone(&store),
             flushed,
         );
-        let settings = Settings {
+        let settings = RaftSettings {
             id: config.id,
-            conf: Conf::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
+            conf: Membership::of_voters(config.peers.iter().map(|(id, a)| (*id, a.clone()))),
             preferred: config.preferred,
             unclean: prepared
                 .saved
                 .as_ref()
-                .is_some_and(|s| s.may_have_lost(store.last_stop(), store.written())),
+                .is_some_and(|s| s.may_have_lost(store.last_shutdown(), store.written())),
             tables: tables.applied(),
             now_ms: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0),
             seed: u64::try_from(broker.node.clock.now_ms()).unwrap_or(0)
                 ^ u64::from(std::process::id()) << 32,
         };
         let saved = prepared.saved.map(|saved| saved.hard);
-        let begun = prepared.restored.then(|| beginning(&store, &settings.conf));
-        let mut member = Member::new(settings, saved.or(begun.flatten()), log, state_file, gate)
-            .map_err(io::Error::other)?;
+        let begun = prepared
+            .restored
+            .then(|| restored_state(&store, &settings.conf));
+        let mut member =
+            RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
+                .map_err(io::Error::other)?;
         // From now on the member has a state. If that is lost, it must not begin again.
         match fs::remove_file(prepared.folder.join(store::RESTORED)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -236,19 +244,19 @@ impl Group {
         let told = member.take_output().tables;
         tables.replay(broker, &told).map_err(io::Error::other)?;
         let waker = Arc::clone(&inbox);
-        tables.start(broker, Arc::new(move || waker.poke()))?;
-        let identity = Identity {
+        tables.start(broker, Arc::new(move || waker.wake()))?;
+        let identity = PeerIdentity {
             id: config.id,
             group: config.group.clone(),
             address: broker.node.address_for_brokers(),
             segment_size: store.segment_size(),
             sync_flush: flushed,
         };
-        let peers = Arc::new(Peers::new(identity.clone()));
-        let transport = Transport::start(
+        let peers = Arc::new(PeerIdentities::new(identity.clone()));
+        let transport = PeerTransport::start(
             identity,
             prepared.listener,
-            Arc::new(Ears {
+            Arc::new(PeerReceiver {
                 inbox: Arc::clone(&inbox),
                 peers: Arc::clone(&peers),
             }),
@@ -258,15 +266,15 @@ impl Group {
         let thorough = broker.node.settings.raw.flush_commit_log_thorough_interval;
         let flush_due_after = Duration::from_millis(u64::try_from(thorough).unwrap_or(0));
         let failure = Arc::new(Mutex::new(None));
-        let pulse = Arc::new(Pulse::new());
-        let mut driver = Driver {
+        let pulse = Arc::new(DriverWatchdog::new());
+        let mut driver = RaftDriver {
             broker: Arc::downgrade(broker),
             store: Arc::clone(&store),
             inbox: Arc::clone(&inbox),
             status: Arc::clone(&status),
             tables: Arc::clone(&tables),
             to_apply: VecDeque::new(),
-            commit: Watermark::default(),
+            commit: CommitWatermark::default(),
             committed,
             peers: Arc::clone(&peers),
             configured: config.peers.clone(),
@@ -274,7 +282,7 @@ impl Group {
             id: config.id,
             member,
             pulse: Arc::clone(&pulse),
-            room: Room::new(flush_due_after, Instant::now()),
+            room: LogCapacityMonitor::new(flush_due_after, Instant::now()),
             unfit: None,
             leads: None,
             active: BTreeSet::new(),
@@ -290,7 +298,7 @@ impl Group {
                 let run = std::panic::AssertUnwindSafe(|| driver.run());
                 let reason = match std::panic::catch_unwind(run) {
                     Ok(Ok(())) => None,
-                    Ok(Err(error)) => Some(store::chain(&error)),
+                    Ok(Err(error)) => Some(store::error_chain(&error)),
                     Err(_) => Some("the group's thread panicked; see the log".to_owned()),
                 };
                 if let Some(reason) = reason {
@@ -306,7 +314,7 @@ impl Group {
         let watch = std::thread::Builder::new()
             .name("dledger-watch".to_owned())
             .spawn(move || {
-                while !watched.ended_within(WATCH_EVERY)
+                while !watched.ended_within(WATCH_INTERVAL)
                     && let Some(broker) = of.upgrade()
                 {
                     watch(&watched, &broker);
@@ -325,26 +333,26 @@ impl Group {
         })
     }
 
-    fn ask<T>(&self, event: impl FnOnce(Answer<T>) -> Event) -> Option<T> {
+    fn ask<T>(&self, event: impl FnOnce(ReplySender<T>) -> DriverEvent) -> Option<T> {
         let (answer, answered) = mpsc::sync_channel(1);
         self.inbox.push(event(answer));
-        answered.recv_timeout(ASK_TIMEOUT).ok()
+        answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
 
     /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is `None`.
-    pub fn transfer(&self, to: Option<u64>) -> Result<(), Refused> {
-        self.ask(|answer| Event::Transfer(to, answer))
-            .unwrap_or(Err(Refused::Busy))
+    pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
+        self.ask(|answer| DriverEvent::Transfer(to, answer))
+            .unwrap_or(Err(RaftRequestError::Busy))
     }
 
     /// Asks for one membership change.
-    pub fn change(&self, change: Change) -> Result<(), Refused> {
-        self.ask(|answer| Event::Change(change, answer))
-            .unwrap_or(Err(Refused::Busy))
+    pub fn change(&self, change: MembershipChange) -> Result<(), RaftRequestError> {
+        self.ask(|answer| DriverEvent::Change(change, answer))
+            .unwrap_or(Err(RaftRequestError::Busy))
     }
 
     /// The state of the member, as last published by its thread.
-    pub fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<RaftStatus> {
         self.status.lock().clone()
     }
 
@@ -367,20 +375,22 @@ impl Group {
         report.last_index = long(status.last);
         report.leader_id = status.role.leader.map(name_of).unwrap_or_default();
         report.state = match status.role.role {
-            Role::Leading | Role::Elected => DLedgerState::Leader,
-            Role::Seeking => DLedgerState::Candidate,
-            Role::Removed => DLedgerState::Removed,
-            Role::Following if status.conf.learners.contains(&status.id) => DLedgerState::Learner,
-            Role::Following => DLedgerState::Follower,
+            RaftRole::Leading | RaftRole::Elected => DLedgerState::Leader,
+            RaftRole::Seeking => DLedgerState::Candidate,
+            RaftRole::Removed => DLedgerState::Removed,
+            RaftRole::Following if status.conf.learners.contains(&status.id) => {
+                DLedgerState::Learner
+            }
+            RaftRole::Following => DLedgerState::Follower,
         };
         let end = |index: u64| self.store.entry_end(index).ok().flatten();
         let ids = status.conf.voters.iter().chain(&status.conf.learners);
         for &id in ids {
             let seen = status.members.iter().find(|m| m.id == id);
             let (matched, active, sure, may_lead) = match seen {
-                Some(m) => (m.matched, m.active, m.sure, m.fit),
+                Some(m) => (m.matched, m.active, m.recovered, m.fit),
                 None if id == status.id => {
-                    let sure = status.standing == Standing::Sound;
+                    let sure = status.standing == RecoveryState::Recovered;
                     (status.persisted, true, sure, status.unfit.is_none())
                 }
                 None => (0, false, false, false),
@@ -411,7 +421,7 @@ impl Group {
         if let Some(reason) = &*self.failure.lock() {
             return Err(reason.clone());
         }
-        if self.pulse.hangs() {
+        if self.pulse.is_stalled() {
             return Err(
                 "the thread of this dledger member hangs, most likely because of its disk"
                     .to_owned(),
@@ -419,13 +429,13 @@ impl Group {
         }
         match self.status() {
             None => Err("this member of the dledger group is starting".to_owned()),
-            Some(Status {
-                unfit: Some(Unfit::Stalled),
+            Some(RaftStatus {
+                unfit: Some(LeaderIneligibility::Stalled),
                 ..
-            }) => Err(Unfit::Stalled.to_string()),
+            }) => Err(LeaderIneligibility::Stalled.to_string()),
             Some(s) => match (s.role.role, s.standing) {
-                (Role::Seeking | Role::Elected, _) => {
-                    let why = self.peers.disagreement();
+                (RaftRole::Seeking | RaftRole::Elected, _) => {
+                    let why = self.peers.config_mismatch();
                     Err(format!(
                         "the group has no leader: {} of {} voters are needed{}",
                         s.conf.voters.len() / 2 + 1,
@@ -433,8 +443,8 @@ impl Group {
                         why.map_or_else(String::new, |why| format!(", and {why}"))
                     ))
                 }
-                (Role::Removed, _) => Err("this member was removed from its group".to_owned()),
-                (_, Standing::Sound) => Ok(()),
+                (RaftRole::Removed, _) => Err("this member was removed from its group".to_owned()),
+                (_, RecoveryState::Recovered) => Ok(()),
                 (..) => Err("this member has not caught up with its group".to_owned()),
             },
         }
@@ -443,10 +453,10 @@ impl Group {
     /// Prepares a stop: this member does not become leader any more, and if it is the leader, it transfers the
     /// leadership so that the others need no election. Blocks until that is done or its limit has passed.
     pub fn retire(&self) {
-        self.inbox.push(Event::Retire);
-        let leads = |s: &Status| matches!(s.role.role, Role::Leading | Role::Elected);
-        let alone = |s: &Status| s.conf.voters.len() < 2;
-        let until = Instant::now() + HAND_OVER_TIMEOUT;
+        self.inbox.push(DriverEvent::Retire);
+        let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
+        let alone = |s: &RaftStatus| s.conf.voters.len() < 2;
+        let until = Instant::now() + LEADER_TRANSFER_TIMEOUT;
         while self.status().is_some_and(|s| leads(&s) && !alone(&s)) {
             if Instant::now() >= until {
                 tracing::warn!("the leadership could not be transferred");
@@ -459,7 +469,7 @@ impl Group {
     /// Ends the threads of the group and waits for them. Blocks.
     pub fn stop(&self) {
         let threads = std::mem::take(&mut *self.threads.lock());
-        self.inbox.push(Event::Stop);
+        self.inbox.push(DriverEvent::Stop);
         for thread in threads {
             let _ = thread.join();
         }
@@ -470,13 +480,13 @@ impl Group {
 /// The state of a member whose log was restored. It has no votes, and it may lack entries that other members have restored.
 /// So it is like a member with an empty volume: the new group needs all its members once, and the one with the longest log
 /// wins. `None` if the log is empty.
-fn beginning(store: &Store, conf: &Conf) -> Option<HardState> {
+fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> {
     let last = store.last_entry();
     (last.index > 0).then(|| HardState {
         term: last.term,
         vote: 0,
         commit: last.index,
-        standing: Standing::Blank,
+        standing: RecoveryState::Empty,
         session: 0,
         confs: vec![(0, conf.clone())],
     })
@@ -484,12 +494,12 @@ fn beginning(store: &Store, conf: &Conf) -> Option<HardState> {
 
 /// While the group's thread hangs, the others elect another leader. So this broker must not stay master, above all not
 /// at the name servers. This runs on a thread of its own, because a disk that hangs may block any other thread.
-fn watch(pulse: &Pulse, broker: &State) {
-    if !pulse.hangs() {
+fn watch(pulse: &DriverWatchdog, broker: &BrokerState) {
+    if !pulse.is_stalled() {
         return;
     }
     let mut deposed = pulse.deposed();
-    if broker.node.role.role() != role::Role::Master {
+    if broker.node.role.role() != role::ReplicaRole::Master {
         return;
     }
     *deposed = true;
@@ -497,38 +507,38 @@ fn watch(pulse: &Pulse, broker: &State) {
         "the thread of this dledger member hangs, most likely because of its disk: it is no longer treated as leader"
     );
     become_undecided(broker);
-    broker.doubt_what_waits();
+    broker.mark_pending_unknown();
 }
 
-fn become_undecided(broker: &State) {
+fn become_undecided(broker: &BrokerState) {
     broker.node.role.update(|now| {
-        now.role = role::Role::Undecided;
+        now.role = role::ReplicaRole::Undecided;
         now.broker_id = -1;
     });
 }
 
-struct Driver {
-    broker: Weak<State>,
-    store: Arc<Store>,
-    inbox: Arc<Inbox>,
-    status: Arc<Mutex<Option<Status>>>,
-    tables: Arc<GroupTables>,
+struct RaftDriver {
+    broker: Weak<BrokerState>,
+    store: Arc<MessageStore>,
+    inbox: Arc<DriverInbox>,
+    status: Arc<Mutex<Option<RaftStatus>>>,
+    tables: Arc<ReplicatedMetadata>,
     /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind the first of them.
-    to_apply: VecDeque<Committed>,
+    to_apply: VecDeque<CommittedMetadataEntry>,
     /// The end of the committed part of the log.
-    commit: Watermark,
+    commit: CommitWatermark,
     /// The position up to which clients see the log.
     committed: Arc<AtomicU64>,
-    peers: Arc<Peers>,
+    peers: Arc<PeerIdentities>,
     /// `dLegerPeers`: addresses of members whose address is not in the log.
     configured: BTreeMap<u64, String>,
-    transport: Transport,
+    transport: PeerTransport,
     id: u64,
-    member: Member<StoreLog, FileState>,
-    pulse: Arc<Pulse>,
-    room: Room,
+    member: RaftMember<RaftCommitLog, RaftStateFile>,
+    pulse: Arc<DriverWatchdog>,
+    room: LogCapacityMonitor,
     /// Why this member must not lead, as last logged.
-    unfit: Option<Unfit>,
+    unfit: Option<LeaderIneligibility>,
     /// The term in which this member leads, and whether the broker has become master for it.
     leads: Option<(u64, bool)>,
     /// Members from which this leader got a message recently.
@@ -541,8 +551,8 @@ struct Driver {
     changed: bool,
 }
 
-impl Driver {
-    fn run(&mut self) -> Result<(), Error> {
+impl RaftDriver {
+    fn run(&mut self) -> Result<(), RaftMemberError> {
         let tick = Duration::from_millis(TICK_MS);
         let conf = self.member.status().conf;
         self.connect(&conf);
@@ -551,41 +561,42 @@ impl Driver {
             let events = self.inbox.take(next);
             for event in events {
                 match event {
-                    Event::Message(m) => self.member.step(m.message, &m.frames)?,
-                    Event::Lost(id) => self.member.peer_lost(id),
-                    Event::TransportFailed => {
+                    DriverEvent::Message(m) => self.member.step(m.message, &m.frames)?,
+                    DriverEvent::Lost(id) => self.member.peer_lost(id),
+                    DriverEvent::TransportFailed => {
                         let why = "the connections to the other members panicked; see the log";
-                        return Err(Error::State(why));
+                        return Err(RaftMemberError::State(why));
                     }
-                    Event::Retire => self.member.retire()?,
-                    Event::Transfer(to, answer) => {
+                    DriverEvent::Retire => self.member.retire()?,
+                    DriverEvent::Transfer(to, answer) => {
                         let to = to.or_else(|| self.member.successor());
-                        let done =
-                            to.map_or(Err(Refused::NotLeader), |to| self.member.transfer(to));
+                        let done = to.map_or(Err(RaftRequestError::NotLeader), |to| {
+                            self.member.transfer(to)
+                        });
                         let _ = answer.send(done);
                     }
-                    Event::Change(change, answer) => {
+                    DriverEvent::Change(change, answer) => {
                         let done = self.member.propose(change)?.map(|_| ());
                         let _ = answer.send(done);
                     }
-                    Event::Stop => return Ok(()),
+                    DriverEvent::Stop => return Ok(()),
                 }
-                self.settle()?;
+                self.process_output()?;
             }
-            self.member.pump()?;
+            self.member.propose_pending()?;
             let mut ticks = 0;
-            while next <= Instant::now() && ticks < MOST_TICKS_AT_ONCE {
+            while next <= Instant::now() && ticks < MAX_TICKS_AT_ONCE {
                 self.look_at_disk();
                 self.member.tick()?;
                 next += tick;
                 ticks += 1;
             }
-            if ticks == MOST_TICKS_AT_ONCE {
+            if ticks == MAX_TICKS_AT_ONCE {
                 next = Instant::now() + tick;
             }
-            self.settle()?;
+            self.process_output()?;
             self.pulse.beat();
-            self.take_up()?;
+            self.restore_role()?;
             let changed = std::mem::take(&mut self.changed);
             if ticks > 0 {
                 self.compact()?;
@@ -594,7 +605,7 @@ impl Driver {
                 let status = self.member.status();
                 if self.leads.is_some() && ticks > 0 {
                     self.promote(&status)?;
-                    self.register_anew(&status);
+                    self.reregister(&status);
                 }
                 *self.status.lock() = Some(status);
             }
@@ -602,13 +613,13 @@ impl Driver {
     }
 
     /// Writes the log and carries out decisions until there are none left.
-    fn settle(&mut self) -> Result<(), Error> {
+    fn process_output(&mut self) -> Result<(), RaftMemberError> {
         loop {
             self.store.drive();
             if let Some(reason) = self.store.poisoned() {
-                return Err(Error::Io(io::Error::other(reason)));
+                return Err(RaftMemberError::Io(io::Error::other(reason)));
             }
-            self.show()?;
+            self.publish_committed()?;
             self.member.persisted()?;
             let out = self.member.take_output();
             let again = !out.messages.is_empty() || out.commit.is_some() || out.role.is_some();
@@ -619,15 +630,15 @@ impl Driver {
         }
     }
 
-    fn act(&mut self, out: Output) -> Result<(), Error> {
+    fn act(&mut self, out: RaftOutput) -> Result<(), RaftMemberError> {
         if let Some(position) = out.cut {
-            self.doubt();
-            self.take_back(position);
+            self.mark_pending_unknown();
+            self.roll_back_metadata(position);
         }
         self.changed |= out.role.is_some() || out.conf.is_some();
         if let Some(role) = out.role {
             match role.role {
-                Role::Leading => {
+                RaftRole::Leading => {
                     if self.leads.map(|(term, _)| term) != Some(role.term) {
                         self.leads = Some((role.term, false));
                     }
@@ -638,28 +649,30 @@ impl Driver {
         }
         if let Some(index) = out.anew {
             self.to_apply.clear();
-            self.tables.begin_anew(index);
+            self.tables.reset(index);
         }
         if !out.tables.is_empty() {
             let log = self.member.log();
             let committed = |&index: &u64| {
                 let end = log.entry(index)?.end();
-                Some(Committed { index, end })
+                Some(CommittedMetadataEntry { index, end })
             };
-            let entries: Option<Vec<Committed>> = out.tables.iter().map(committed).collect();
-            let entries = entries.ok_or(Error::State("a change of topics cannot be read"))?;
+            let entries: Option<Vec<CommittedMetadataEntry>> =
+                out.tables.iter().map(committed).collect();
+            let entries =
+                entries.ok_or(RaftMemberError::State("a change of topics cannot be read"))?;
             self.to_apply.extend(&entries);
             self.tables.committed(entries);
         }
         if let Some(commit) = out.commit {
             self.commit = commit;
-            self.show()?;
+            self.publish_committed()?;
         }
         if let Some(conf) = out.conf {
             self.connect(&conf);
         }
-        self.lead();
-        self.tell_master();
+        self.become_master();
+        self.update_master_address();
         for message in out.messages {
             let log = self.member.log();
             let sent = self.transport.send(&message, |bytes| {
@@ -679,9 +692,9 @@ impl Driver {
     }
 
     /// Makes committed messages visible, up to the first change of topics or groups that is not applied yet.
-    fn show(&mut self) -> Result<(), Error> {
+    fn publish_committed(&mut self) -> Result<(), RaftMemberError> {
         if let Some(reason) = self.tables.failure() {
-            return Err(Error::Io(io::Error::other(reason)));
+            return Err(RaftMemberError::Io(io::Error::other(reason)));
         }
         if !self.to_apply.is_empty() {
             let applied = self.tables.applied();
@@ -702,13 +715,13 @@ impl Driver {
     }
 
     /// Takes back the topics and groups whose frames lay at this position or behind it.
-    fn take_back(&self, position: u64) {
+    fn roll_back_metadata(&self, position: u64) {
         if let Some(broker) = self.broker.upgrade() {
-            self.tables.cut(&broker, position);
+            self.tables.truncate(&broker, position);
         }
     }
 
-    fn connect(&self, conf: &Conf) {
+    fn connect(&self, conf: &Membership) {
         let mut peers = BTreeMap::new();
         for id in conf.voters.iter().chain(&conf.learners) {
             if let Some(address) = conf.addresses.get(id).or_else(|| self.configured.get(id)) {
@@ -723,29 +736,34 @@ impl Driver {
     }
 
     /// Answers all waiting sends with "outcome unknown".
-    fn doubt(&self) {
+    fn mark_pending_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
-            broker.doubt_what_waits();
+            broker.mark_pending_unknown();
         }
     }
 
-    fn follow(&mut self, role: Role, term: u64, leader: Option<u64>) -> Result<(), Error> {
+    fn follow(
+        &mut self,
+        role: RaftRole,
+        term: u64,
+        leader: Option<u64>,
+    ) -> Result<(), RaftMemberError> {
         if self.leads.take().is_some() {
             self.store.close_gate();
-            self.doubt();
-            self.take_back(0);
+            self.mark_pending_unknown();
+            self.roll_back_metadata(0);
         }
-        self.play(role, term, leader);
+        self.set_non_leader_role(role, term, leader);
         // This comes last, because it waits for the thread that is writing, which may itself wait for a disk that
         // hangs.
-        if role != Role::Elected {
+        if role != RaftRole::Elected {
             self.store.follow_log().map_err(io::Error::other)?;
         }
         Ok(())
     }
 
     /// Sets the role of the broker when its member does not lead.
-    fn play(&self, role: Role, term: u64, leader: Option<u64>) {
+    fn set_non_leader_role(&self, role: RaftRole, term: u64, leader: Option<u64>) {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
@@ -755,18 +773,18 @@ impl Driver {
             now.term = term.max(1);
             now.sync = true;
             match role {
-                Role::Following | Role::Seeking | Role::Elected
-                    if leader.is_some() || now.role != role::Role::Undecided =>
+                RaftRole::Following | RaftRole::Seeking | RaftRole::Elected
+                    if leader.is_some() || now.role != role::ReplicaRole::Undecided =>
                 {
-                    now.role = role::Role::Slave;
+                    now.role = role::ReplicaRole::Slave;
                     now.broker_id = i64::try_from(id).unwrap_or(i64::MAX);
                     now.master = MasterAddress {
                         address,
                         ha_address: None,
                     };
                 }
-                Role::Removed => {
-                    now.role = role::Role::Undecided;
+                RaftRole::Removed => {
+                    now.role = role::ReplicaRole::Undecided;
                     now.broker_id = -1;
                 }
                 _ => {}
@@ -775,13 +793,13 @@ impl Driver {
     }
 
     /// If the broker lost its role while the thread hung, sets the role that it has now.
-    fn take_up(&mut self) -> Result<(), Error> {
+    fn restore_role(&mut self) -> Result<(), RaftMemberError> {
         if !std::mem::take(&mut *self.pulse.deposed()) {
             return Ok(());
         }
         if let Some((_, told)) = &mut self.leads {
             *told = false;
-            self.lead();
+            self.become_master();
             return Ok(());
         }
         let now = self.member.role();
@@ -789,9 +807,11 @@ impl Driver {
     }
 
     fn look_at_disk(&mut self) {
-        let room = self.room.look(LogState::of(&self.store), Instant::now());
-        self.member.set_room(room);
-        let unfit = self.member.unfit();
+        let room = self
+            .room
+            .accepts_appends(LogHealthSample::of(&self.store), Instant::now());
+        self.member.set_has_space(room);
+        let unfit = self.member.ineligibility();
         if unfit == std::mem::replace(&mut self.unfit, unfit) {
             return;
         }
@@ -803,7 +823,7 @@ impl Driver {
     }
 
     /// Makes the broker the master of its group when all messages of earlier leaders are in their queues.
-    fn lead(&mut self) {
+    fn become_master(&mut self) {
         let Some((term, told)) = self.leads else {
             return;
         };
@@ -819,8 +839,8 @@ impl Driver {
         };
         self.leads = Some((term, true));
         broker.correct_offsets();
-        broker.node.role.set(role::RoleNow {
-            role: role::Role::Master,
+        broker.node.role.set(role::RoleState {
+            role: role::ReplicaRole::Master,
             broker_id: 0,
             sync: true,
             master: MasterAddress::default(),
@@ -829,12 +849,12 @@ impl Driver {
     }
 
     /// A follower copies consumer offsets from the leader's main address, which the leader sends in its greeting.
-    fn tell_master(&self) {
+    fn update_master_address(&self) {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
-        let now = broker.node.role.now();
-        if now.role != role::Role::Slave || now.master.address.is_some() {
+        let now = broker.node.role.current();
+        if now.role != role::ReplicaRole::Slave || now.master.address.is_some() {
             return;
         }
         let Some(leader) = self.member.role().leader else {
@@ -842,7 +862,7 @@ impl Driver {
         };
         if let Some(address) = self.peers.address(leader) {
             broker.node.role.update(|now| {
-                if now.role == role::Role::Slave {
+                if now.role == role::ReplicaRole::Slave {
                     now.master.address = Some(address);
                 }
             });
@@ -851,8 +871,11 @@ impl Driver {
 
     /// Lets retention delete entries that are applied and not needed for the tables. When it has deleted some, the
     /// member drops old configurations.
-    fn compact(&mut self) -> Result<(), Error> {
-        let needed = self.member.compactable().min(self.tables.kept_from());
+    fn compact(&mut self) -> Result<(), RaftMemberError> {
+        let needed = self
+            .member
+            .compactable()
+            .min(self.tables.first_retained_index());
         if needed != self.needed {
             self.needed = needed;
             if let Err(error) = self.store.allow_deletion_before(needed) {
@@ -868,10 +891,10 @@ impl Driver {
     }
 
     /// Makes a learner a voter when it has nearly all entries.
-    fn promote(&mut self, status: &Status) -> Result<(), Error> {
+    fn promote(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
         for learner in status.members.iter().filter(|m| !m.voter) {
             let id = learner.id;
-            match self.member.propose(Change::Promote { id })? {
+            match self.member.propose(MembershipChange::Promote { id })? {
                 Ok(index) => {
                     tracing::info!(member = name_of(id), index, "a learner became a voter")
                 }
@@ -884,7 +907,7 @@ impl Driver {
     }
 
     /// Registers with the name servers some time after a member came back ([`REGISTER_AFTER`]).
-    fn register_anew(&mut self, status: &Status) {
+    fn reregister(&mut self, status: &RaftStatus) {
         let active = status.members.iter().filter(|m| m.active).map(|m| m.id);
         let active: BTreeSet<u64> = active.collect();
         let now = Instant::now();
@@ -903,8 +926,8 @@ impl Driver {
     fn resign(&mut self) {
         self.store.close_gate();
         self.leads = None;
-        self.doubt();
-        self.take_back(0);
+        self.mark_pending_unknown();
+        self.roll_back_metadata(0);
         if let Some(broker) = self.broker.upgrade() {
             become_undecided(&broker);
         }

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use broker_raft::message::{MAX_ENCODED, MAX_FRAMES, PeerMessage};
 use parking_lot::Mutex;
 use remoting::listen::canonical;
-use remoting::tls::Stream;
-use remoting::{Outage, Resolver, Tls};
+use remoting::tls::MaybeTlsStream;
+use remoting::{HostResolver, LogThrottle, TlsContext};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,13 +29,13 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-pub use super::greeting::Identity;
-use super::greeting::{self, Lane};
+pub use super::handshake::PeerIdentity;
+use super::handshake::{self, PeerChannelKind};
 
 /// Limit for opening a connection; then it is tried again.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that sends no greeting within this time is closed.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed if the rest of a message makes no progress for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a member accepts no data for this long, the connection is opened again.
@@ -50,17 +50,17 @@ const ABSENT_AFTER: Duration = Duration::from_secs(5);
 /// Pause between two attempts to connect.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Limit of bytes that wait to be sent to one member; further messages are dropped.
-const OUTBOX_ENTRIES: usize = 64 * 1024 * 1024;
-const OUTBOX_WORDS: usize = 1024 * 1024;
+const ENTRY_OUTBOX_BYTES: usize = 64 * 1024 * 1024;
+const CONTROL_OUTBOX_BYTES: usize = 1024 * 1024;
 /// Limit of bytes that were received from one member and not handled yet. A larger message uses all of it.
-const ROOM_ENTRIES: usize = 8 * 1024 * 1024;
-const ROOM_WORDS: usize = 1024 * 1024;
+const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
+const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
 /// A message counts as this many bytes more than it has.
-const ROOM_EACH: usize = 512;
+const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// Limit of connections without a greeting; for a new one the oldest is closed.
-const MAX_UNGREETED: usize = 16;
+const MAX_PENDING_HANDSHAKES: usize = 16;
 /// Limit of connections from ids that this member does not know (yet); for a new one the oldest is closed.
-const MAX_STRANGERS: usize = 8;
+const MAX_UNKNOWN_PEERS: usize = 8;
 /// Size of the read buffer of each connection.
 const READ_BUFFER: usize = 256 * 1024;
 /// Small messages that wait are sent together, up to this many bytes.
@@ -68,22 +68,22 @@ const WRITE_BYTES: usize = 64 * 1024;
 /// Buffer for a message without frames; most messages fit.
 const ENVELOPE: usize = 512;
 /// At most one warning about refused connections is logged in this time.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gets messages and events on the transport's thread, so its methods must not wait.
-pub trait Receiver: Send + Sync + 'static {
+pub trait TransportHandler: Send + Sync + 'static {
     /// A message arrived. It counts against its sender's limit until it is dropped.
-    fn message(&self, delivery: Delivery);
+    fn on_message(&self, delivery: InboundPeerMessage);
     /// A connection to or from a member was lost, and there is no newer one.
-    fn lost(&self, id: u64);
+    fn on_peer_lost(&self, id: u64);
     /// A member sent its greeting. An error says why its connection is refused.
-    fn greeted(&self, caller: &Identity) -> Result<(), String>;
+    fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String>;
     /// A task of the transport panicked. From now on members may be unreachable.
-    fn failed(&self);
+    fn on_failure(&self);
 }
 
 /// A message with the frames of its entries. It counts against its sender's limit while it exists.
-pub struct Delivery {
+pub struct InboundPeerMessage {
     /// The message.
     pub message: PeerMessage,
     /// The frames of its entries, one after the other.
@@ -92,18 +92,18 @@ pub struct Delivery {
 }
 
 /// Messages that wait to be sent on one connection.
-struct Outbox {
+struct PeerOutbox {
     limit: usize,
     queue: Mutex<(VecDeque<Vec<u8>>, usize)>,
     filled: Notify,
 }
 
-impl Outbox {
-    fn new(lane: Lane) -> Self {
+impl PeerOutbox {
+    fn new(lane: PeerChannelKind) -> Self {
         Self {
             limit: match lane {
-                Lane::Words => OUTBOX_WORDS,
-                Lane::Entries => OUTBOX_ENTRIES,
+                PeerChannelKind::Words => CONTROL_OUTBOX_BYTES,
+                PeerChannelKind::Entries => ENTRY_OUTBOX_BYTES,
             },
             queue: Mutex::default(),
             filled: Notify::new(),
@@ -147,32 +147,32 @@ impl Outbox {
     }
 }
 
-struct Peer {
+struct OutboundPeer {
     address: String,
-    outboxes: [Arc<Outbox>; Lane::ALL.len()],
+    outboxes: [Arc<PeerOutbox>; PeerChannelKind::ALL.len()],
     stop: CancellationToken,
 }
 
 /// The connections between this member and the others.
-pub struct Transport {
+pub struct PeerTransport {
     handle: tokio::runtime::Handle,
-    identity: Identity,
-    resolver: Resolver,
-    tls: Arc<Tls>,
-    receiver: Arc<dyn Receiver>,
-    peers: Mutex<BTreeMap<u64, Peer>>,
-    callers: Arc<Mutex<Callers>>,
+    identity: PeerIdentity,
+    resolver: HostResolver,
+    tls: Arc<TlsContext>,
+    receiver: Arc<dyn TransportHandler>,
+    peers: Mutex<BTreeMap<u64, OutboundPeer>>,
+    callers: Arc<Mutex<InboundConnections>>,
     stop: CancellationToken,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-impl Transport {
+impl PeerTransport {
     /// Starts to listen.
     pub fn start(
-        identity: Identity,
+        identity: PeerIdentity,
         listener: std::net::TcpListener,
-        receiver: Arc<dyn Receiver>,
-        tls: Arc<Tls>,
+        receiver: Arc<dyn TransportHandler>,
+        tls: Arc<TlsContext>,
     ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -184,12 +184,12 @@ impl Transport {
             let _inside = runtime.enter();
             TcpListener::from_std(listener)?
         };
-        let callers = Arc::<Mutex<Callers>>::default();
-        let door = Arc::new(Door {
+        let callers = Arc::<Mutex<InboundConnections>>::default();
+        let door = Arc::new(PeerAcceptor {
             identity: identity.clone(),
             receiver: Arc::clone(&receiver),
             callers: Arc::clone(&callers),
-            complaints: Rarely::default(),
+            complaints: WarningThrottle::default(),
             tls: Arc::clone(&tls),
         });
         let accepting = accept(listener, door, stop.clone());
@@ -199,13 +199,13 @@ impl Transport {
             .spawn(move || {
                 let run = AssertUnwindSafe(|| runtime.block_on(accepting));
                 if catch_unwind(run).is_err() {
-                    told.failed();
+                    told.on_failure();
                 }
             })?;
         Ok(Self {
             handle,
             identity,
-            resolver: Resolver::from_env(),
+            resolver: HostResolver::from_env(),
             tls,
             receiver,
             peers: Mutex::default(),
@@ -231,12 +231,12 @@ impl Transport {
                 continue;
             }
             let stop = self.stop.child_token();
-            let outboxes = Lane::ALL.map(|lane| {
-                let outbox = Arc::new(Outbox::new(lane));
-                let calling = call(
+            let outboxes = PeerChannelKind::ALL.map(|lane| {
+                let outbox = Arc::new(PeerOutbox::new(lane));
+                let calling = connect_loop(
                     id,
                     address.clone(),
-                    greeting::encode(&self.identity, lane),
+                    handshake::encode(&self.identity, lane),
                     (self.resolver.clone(), Arc::clone(&self.tls)),
                     Arc::clone(&outbox),
                     Arc::clone(&self.receiver),
@@ -255,7 +255,7 @@ impl Transport {
             });
             peers.insert(
                 id,
-                Peer {
+                OutboundPeer {
                     address: address.clone(),
                     outboxes,
                     stop,
@@ -274,7 +274,9 @@ impl Transport {
         let outbox = {
             let peers = self.peers.lock();
             match peers.get(&message.to) {
-                Some(peer) => Arc::clone(&peer.outboxes[Lane::of(message.kind) as usize]),
+                Some(peer) => {
+                    Arc::clone(&peer.outboxes[PeerChannelKind::of(message.kind) as usize])
+                }
                 None => return Ok(false),
             }
         };
@@ -304,24 +306,24 @@ impl Transport {
 }
 
 /// Connects to a member again and again, and sends it the messages of its outbox.
-async fn call(
+async fn connect_loop(
     id: u64,
     address: String,
     greeting: Vec<u8>,
-    (resolver, tls): (Resolver, Arc<Tls>),
-    outbox: Arc<Outbox>,
-    receiver: Arc<dyn Receiver>,
-    lane: Lane,
+    (resolver, tls): (HostResolver, Arc<TlsContext>),
+    outbox: Arc<PeerOutbox>,
+    receiver: Arc<dyn TransportHandler>,
+    lane: PeerChannelKind,
 ) {
-    let (mut outage, mut tried) = (Outage::default(), Instant::now());
+    let (mut outage, mut tried) = (LogThrottle::default(), Instant::now());
     loop {
         let connected = connect(&resolver, &tls, &address).await;
         if let Err(error) = &connected
             // Only one of the two connections logs this. It is not logged at once, because the members of a group start
             // one after the other.
-            && matches!(lane, Lane::Words)
+            && matches!(lane, PeerChannelKind::Words)
             && tried.elapsed() >= ABSENT_AFTER
-            && outage.failed(Instant::now(), error)
+            && outage.record_failure(Instant::now(), error)
         {
             tracing::warn!(
                 "no connection to {} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs",
@@ -329,27 +331,31 @@ async fn call(
             );
         }
         if let Ok(mut stream) = connected {
-            if let Some(after) = outage.worked(Instant::now()) {
+            if let Some(after) = outage.record_success(Instant::now()) {
                 tracing::info!(
                     member = crate::config::name_of(id),
                     ?after,
                     "connected again"
                 );
             }
-            watch(stream.socket());
+            enable_keepalive(stream.socket());
             // Messages that waited for a connection are outdated.
             outbox.clear();
             if write(&mut stream, &greeting).await {
-                pass_on(&mut stream, &outbox).await;
+                send_loop(&mut stream, &outbox).await;
             }
-            receiver.lost(id);
+            receiver.on_peer_lost(id);
             tried = Instant::now();
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
 }
 
-async fn connect(resolver: &Resolver, tls: &Tls, name: &str) -> Result<Stream, String> {
+async fn connect(
+    resolver: &HostResolver,
+    tls: &TlsContext,
+    name: &str,
+) -> Result<MaybeTlsStream, String> {
     let late = |_| format!("no answer within {CONNECT_TIMEOUT:?}");
     let found = timeout(CONNECT_TIMEOUT, resolver.resolve(name)).await;
     let found = found.map_err(late)?.map_err(|error| error.to_string())?;
@@ -370,7 +376,7 @@ async fn connect(resolver: &Resolver, tls: &Tls, name: &str) -> Result<Stream, S
 /// Turns on TCP keepalive and a limit for unacknowledged data. A machine that lost its power does not close its
 /// connections, and the kernel would keep them for a quarter of an hour, although the member may have another address
 /// by then.
-fn watch(stream: &TcpStream) {
+fn enable_keepalive(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new()
@@ -387,7 +393,7 @@ fn watch(stream: &TcpStream) {
 }
 
 /// Sends all bytes; returns false if there was no progress for [`WRITE_TIMEOUT`] or the connection broke.
-async fn write(stream: &mut Stream, mut bytes: &[u8]) -> bool {
+async fn write(stream: &mut MaybeTlsStream, mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         match timeout(WRITE_TIMEOUT, stream.write(bytes)).await {
             Ok(Ok(n)) if n > 0 => bytes = &bytes[n..],
@@ -399,7 +405,7 @@ async fn write(stream: &mut Stream, mut bytes: &[u8]) -> bool {
 
 /// Sends the messages of the outbox until the connection breaks. The other side sends nothing here, so a successful
 /// read means that it closed the connection.
-async fn pass_on(stream: &mut Stream, outbox: &Outbox) {
+async fn send_loop(stream: &mut MaybeTlsStream, outbox: &PeerOutbox) {
     let mut nothing = [0];
     loop {
         match outbox.pop() {
@@ -421,54 +427,59 @@ async fn pass_on(stream: &mut Stream, outbox: &Outbox) {
 }
 
 /// A connection that another program opened. A later one has a higher number.
-struct Caller {
+struct InboundConnection {
     number: u64,
     stop: CancellationToken,
 }
 
 /// Accepted connections: for each member the newest one for each purpose, and a few of unknown programs.
 #[derive(Default)]
-struct Callers {
+struct InboundConnections {
     newest: u64,
     known: BTreeSet<u64>,
     /// Connections without a greeting, oldest first.
-    ungreeted: VecDeque<Caller>,
-    greeted: BTreeMap<(u64, Lane), Caller>,
+    ungreeted: VecDeque<InboundConnection>,
+    greeted: BTreeMap<(u64, PeerChannelKind), InboundConnection>,
     /// Limits of the members. They outlive the connections, because messages of an old connection may not be handled
     /// yet.
-    rooms: BTreeMap<(u64, Lane), Room>,
+    rooms: BTreeMap<(u64, PeerChannelKind), ReceiveBudget>,
 }
 
 /// Bytes of one member's messages that may still be received.
-type Room = Arc<Semaphore>;
+type ReceiveBudget = Arc<Semaphore>;
 /// All unknown ids share one limit.
-const NOBODY: u64 = 0;
+const UNKNOWN_PEER_ID: u64 = 0;
 
-impl Callers {
+impl InboundConnections {
     fn know(&mut self, ids: BTreeSet<u64>) {
         self.rooms
-            .retain(|(id, _), _| *id == NOBODY || ids.contains(id));
+            .retain(|(id, _), _| *id == UNKNOWN_PEER_ID || ids.contains(id));
         self.known = ids;
     }
 
-    fn came(&mut self, stop: &CancellationToken) -> Caller {
+    fn came(&mut self, stop: &CancellationToken) -> InboundConnection {
         self.newest += 1;
-        if self.ungreeted.len() >= MAX_UNGREETED
+        if self.ungreeted.len() >= MAX_PENDING_HANDSHAKES
             && let Some(oldest) = self.ungreeted.pop_front()
         {
             oldest.stop.cancel();
         }
         let (number, stop) = (self.newest, stop.child_token());
-        self.ungreeted.push_back(Caller {
+        self.ungreeted.push_back(InboundConnection {
             number,
             stop: stop.clone(),
         });
-        Caller { number, stop }
+        InboundConnection { number, stop }
     }
 
     /// Registers a connection after its greeting and returns the limit for its messages. `None` if a later connection
     /// of the same member has already sent its greeting.
-    fn greeted(&mut self, number: u64, id: u64, lane: Lane) -> Option<Room> {
+    fn complete_handshake(
+        &mut self,
+        number: u64,
+        id: u64,
+        lane: PeerChannelKind,
+    ) -> Option<ReceiveBudget> {
         let at = self.ungreeted.iter().position(|c| c.number == number)?;
         let caller = self.ungreeted.remove(at)?;
         let key = (id, lane);
@@ -489,14 +500,14 @@ impl Callers {
                 .clone()
                 .min_by_key(|(_, c)| c.number)
                 .map(|(key, _)| *key);
-            if strangers.count() >= MAX_STRANGERS
+            if strangers.count() >= MAX_UNKNOWN_PEERS
                 && let Some(oldest) = oldest.and_then(|key| self.greeted.remove(&key))
             {
                 oldest.stop.cancel();
             }
         }
         self.greeted.insert(key, caller);
-        let whose = if stranger { NOBODY } else { id };
+        let whose = if stranger { UNKNOWN_PEER_ID } else { id };
         let room = self
             .rooms
             .entry((whose, lane))
@@ -505,7 +516,7 @@ impl Callers {
     }
 
     /// Removes a connection. Returns the member if this was its newest connection.
-    fn gone(&mut self, number: u64) -> Option<u64> {
+    fn remove(&mut self, number: u64) -> Option<u64> {
         self.ungreeted.retain(|c| c.number != number);
         let (&key, _) = self.greeted.iter().find(|(_, c)| c.number == number)?;
         self.greeted.remove(&key);
@@ -513,24 +524,24 @@ impl Callers {
     }
 }
 
-fn room_of(lane: Lane) -> usize {
+fn room_of(lane: PeerChannelKind) -> usize {
     match lane {
-        Lane::Words => ROOM_WORDS,
-        Lane::Entries => ROOM_ENTRIES,
+        PeerChannelKind::Words => CONTROL_RECEIVE_BYTES,
+        PeerChannelKind::Entries => ENTRY_RECEIVE_BYTES,
     }
 }
 
 /// Limits the number of warnings.
 #[derive(Default)]
-struct Rarely(Mutex<Option<(Instant, u64)>>);
+struct WarningThrottle(Mutex<Option<(Instant, u64)>>);
 
-impl Rarely {
+impl WarningThrottle {
     /// When the next warning is due: the number of warnings that were left out since the last one.
     fn due(&self) -> Option<u64> {
         let mut last = self.0.lock();
         let now = Instant::now();
         match &mut *last {
-            Some((at, kept_back)) if now < *at + WARN_EVERY => {
+            Some((at, kept_back)) if now < *at + WARN_INTERVAL => {
                 *kept_back += 1;
                 None
             }
@@ -540,15 +551,15 @@ impl Rarely {
 }
 
 /// What every accepted connection needs.
-struct Door {
-    identity: Identity,
-    receiver: Arc<dyn Receiver>,
-    callers: Arc<Mutex<Callers>>,
-    complaints: Rarely,
-    tls: Arc<Tls>,
+struct PeerAcceptor {
+    identity: PeerIdentity,
+    receiver: Arc<dyn TransportHandler>,
+    callers: Arc<Mutex<InboundConnections>>,
+    complaints: WarningThrottle,
+    tls: Arc<TlsContext>,
 }
 
-impl Door {
+impl PeerAcceptor {
     fn complain(&self, peer: Option<SocketAddr>, why: &str) {
         if let Some(kept_back) = self.complaints.due() {
             let peer = peer.map(|p| p.to_string()).unwrap_or_default();
@@ -561,7 +572,7 @@ impl Door {
     }
 }
 
-async fn accept(listener: TcpListener, door: Arc<Door>, stop: CancellationToken) {
+async fn accept(listener: TcpListener, door: Arc<PeerAcceptor>, stop: CancellationToken) {
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -582,64 +593,70 @@ async fn accept(listener: TcpListener, door: Arc<Door>, stop: CancellationToken)
                 () = caller.stop.cancelled() => Ok(()),
                 ended = listen(stream, &door, caller.number) => ended,
             };
-            let lost = door.callers.lock().gone(caller.number);
+            let lost = door.callers.lock().remove(caller.number);
             match ended {
                 Ok(()) => {}
-                Err(End::Broken(error)) => {
+                Err(DisconnectReason::Broken(error)) => {
                     tracing::debug!(%peer, %error, "a member's connection ended")
                 }
-                Err(End::Wrong(why)) => door.complain(Some(peer), &why),
+                Err(DisconnectReason::Wrong(why)) => door.complain(Some(peer), &why),
             }
             if let Some(id) = lost {
-                door.receiver.lost(id);
+                door.receiver.on_peer_lost(id);
             }
         });
         tokio::spawn(tell_panic(task, told));
     }
 }
 
-async fn tell_panic(task: JoinHandle<()>, told: Arc<dyn Receiver>) {
+async fn tell_panic(task: JoinHandle<()>, told: Arc<dyn TransportHandler>) {
     if task.await.is_err_and(|error| error.is_panic()) {
-        told.failed();
+        told.on_failure();
     }
 }
 
 /// Why an accepted connection ended.
-enum End {
+enum DisconnectReason {
     Broken(io::Error),
     /// It did not follow the protocol.
     Wrong(String),
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for DisconnectReason {
     fn from(error: io::Error) -> Self {
         Self::Broken(error)
     }
 }
 
-fn wrong(why: impl Into<String>) -> End {
-    End::Wrong(why.into())
+fn wrong(why: impl Into<String>) -> DisconnectReason {
+    DisconnectReason::Wrong(why.into())
 }
 
-async fn greeting(stream: &mut BufReader<Stream>) -> Result<(Identity, Lane), End> {
-    let mut head = [0; greeting::HEAD];
+async fn greeting(
+    stream: &mut BufReader<MaybeTlsStream>,
+) -> Result<(PeerIdentity, PeerChannelKind), DisconnectReason> {
+    let mut head = [0; handshake::HEAD];
     stream.read_exact(&mut head).await?;
-    let length = greeting::length(head).map_err(wrong)?;
+    let length = handshake::length(head).map_err(wrong)?;
     let mut facts = vec![0; length];
     stream.read_exact(&mut facts).await?;
-    greeting::decode(&facts).ok_or_else(|| wrong("its greeting is incomplete"))
+    handshake::decode(&facts).ok_or_else(|| wrong("its greeting is incomplete"))
 }
 
-async fn listen(stream: TcpStream, door: &Door, number: u64) -> Result<(), End> {
-    watch(&stream);
+async fn listen(
+    stream: TcpStream,
+    door: &PeerAcceptor,
+    number: u64,
+) -> Result<(), DisconnectReason> {
+    enable_keepalive(&stream);
     let greeted = async {
-        let stream = door.tls.accept_peer_or_tell(stream).await;
+        let stream = door.tls.accept_peer_or_log(stream).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
         let greeting = greeting(&mut stream).await?;
-        Ok::<_, End>((stream, greeting))
+        Ok::<_, DisconnectReason>((stream, greeting))
     };
-    let (mut stream, (caller, lane)) = timeout(GREETING_TIMEOUT, greeted)
+    let (mut stream, (caller, lane)) = timeout(HANDSHAKE_TIMEOUT, greeted)
         .await
         .map_err(|_| wrong("it sent no greeting"))??;
     if caller.group != door.identity.group {
@@ -651,8 +668,13 @@ async fn listen(stream: TcpStream, door: &Door, number: u64) -> Result<(), End> 
             caller.address
         )));
     }
-    door.receiver.greeted(&caller).map_err(End::Wrong)?;
-    let room = door.callers.lock().greeted(number, caller.id, lane);
+    door.receiver
+        .on_handshake(&caller)
+        .map_err(DisconnectReason::Wrong)?;
+    let room = door
+        .callers
+        .lock()
+        .complete_handshake(number, caller.id, lane);
     match room {
         Some(room) => messages(&mut stream, caller.id, lane, &room, &*door.receiver).await,
         None => Ok(()),
@@ -678,20 +700,20 @@ async fn bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Resu
 }
 
 async fn messages(
-    stream: &mut BufReader<Stream>,
+    stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
-    lane: Lane,
-    room: &Room,
-    receiver: &dyn Receiver,
-) -> Result<(), End> {
+    lane: PeerChannelKind,
+    room: &ReceiveBudget,
+    receiver: &dyn TransportHandler,
+) -> Result<(), DisconnectReason> {
     let none = || {
         wrong(format!(
             "the member with the id {id} sent an invalid message"
         ))
     };
     let most = match lane {
-        Lane::Words => 0,
-        Lane::Entries => MAX_FRAMES,
+        PeerChannelKind::Words => 0,
+        PeerChannelKind::Entries => MAX_FRAMES,
     };
     loop {
         // A member may send nothing for a long time.
@@ -701,17 +723,17 @@ async fn messages(
             return Err(none());
         }
         // A decoded message is less than twice as long.
-        let weight = (ROOM_EACH + 2 * length + frames as usize).min(room_of(lane));
+        let weight = (MESSAGE_OVERHEAD_BYTES + 2 * length + frames as usize).min(room_of(lane));
         let room = Arc::clone(room)
             .acquire_many_owned(weight as u32)
             .await
             .map_err(io::Error::other)?;
         let message = PeerMessage::decode(&bytes(stream, length).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames))
-            .filter(|m| Lane::of(m.kind) == lane)
+            .filter(|m| PeerChannelKind::of(m.kind) == lane)
             .ok_or_else(none)?;
         let frames = bytes(stream, frames as usize).await?;
-        receiver.message(Delivery {
+        receiver.on_message(InboundPeerMessage {
             message,
             frames,
             _room: room,
@@ -725,16 +747,16 @@ mod tests {
     use std::net::{Shutdown, TcpListener as StdListener, TcpStream as StdStream};
     use std::sync::mpsc;
 
-    use broker_raft::entry::{Descriptor, Kind};
-    use broker_raft::message::Type;
+    use broker_raft::entry::{EntryDescriptor, RaftEntryKind};
+    use broker_raft::message::PeerMessageType;
 
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(20);
 
     #[derive(Debug, PartialEq, Eq)]
-    enum Heard {
-        Message(u64, Type),
+    enum RecordedEvent {
+        Message(u64, PeerMessageType),
         Lost(u64),
         Greeted(u64),
         Failed,
@@ -744,42 +766,42 @@ mod tests {
     const UNBEARABLE: u64 = 1313;
 
     /// Reports what it receives; entries of one member are never released.
-    struct Ears {
-        heard: mpsc::Sender<Heard>,
+    struct RecordingHandler {
+        heard: mpsc::Sender<RecordedEvent>,
         never_done_with: Option<u64>,
-        kept: Mutex<Vec<Delivery>>,
+        kept: Mutex<Vec<InboundPeerMessage>>,
         refused: Option<u64>,
     }
 
-    impl Receiver for Ears {
-        fn message(&self, delivery: Delivery) {
+    impl TransportHandler for RecordingHandler {
+        fn on_message(&self, delivery: InboundPeerMessage) {
             let m = &delivery.message;
-            let _ = self.heard.send(Heard::Message(m.from, m.kind));
+            let _ = self.heard.send(RecordedEvent::Message(m.from, m.kind));
             if self.never_done_with == Some(m.from) {
                 self.kept.lock().push(delivery);
             }
         }
 
-        fn lost(&self, id: u64) {
-            let _ = self.heard.send(Heard::Lost(id));
+        fn on_peer_lost(&self, id: u64) {
+            let _ = self.heard.send(RecordedEvent::Lost(id));
         }
 
-        fn greeted(&self, caller: &Identity) -> Result<(), String> {
+        fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
             assert_ne!(caller.id, UNBEARABLE, "a panic that the test wants");
             if self.refused == Some(caller.id) {
                 return Err("its segments have another size".into());
             }
-            let _ = self.heard.send(Heard::Greeted(caller.id));
+            let _ = self.heard.send(RecordedEvent::Greeted(caller.id));
             Ok(())
         }
 
-        fn failed(&self) {
-            let _ = self.heard.send(Heard::Failed);
+        fn on_failure(&self) {
+            let _ = self.heard.send(RecordedEvent::Failed);
         }
     }
 
-    fn identity(id: u64) -> Identity {
-        Identity {
+    fn identity(id: u64) -> PeerIdentity {
+        PeerIdentity {
             id,
             group: "group".into(),
             address: format!("10.0.0.{id}:10911"),
@@ -788,33 +810,33 @@ mod tests {
         }
     }
 
-    struct Member {
-        transport: Transport,
-        ears: Arc<Ears>,
-        heard: mpsc::Receiver<Heard>,
+    struct TestPeer {
+        transport: PeerTransport,
+        ears: Arc<RecordingHandler>,
+        heard: mpsc::Receiver<RecordedEvent>,
         port: String,
     }
 
-    impl Drop for Member {
+    impl Drop for TestPeer {
         fn drop(&mut self) {
             self.transport.stop();
         }
     }
 
-    fn member(id: u64, never_done_with: Option<u64>, refused: Option<u64>) -> Member {
+    fn member(id: u64, never_done_with: Option<u64>, refused: Option<u64>) -> TestPeer {
         let listener = StdListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().to_string();
         let (told, heard) = mpsc::channel();
-        let ears = Arc::new(Ears {
+        let ears = Arc::new(RecordingHandler {
             heard: told,
             never_done_with,
             kept: Mutex::default(),
             refused,
         });
-        let receiver: Arc<dyn Receiver> = Arc::<Ears>::clone(&ears);
+        let receiver: Arc<dyn TransportHandler> = Arc::<RecordingHandler>::clone(&ears);
         let transport =
-            Transport::start(identity(id), listener, receiver, Tls::disabled()).unwrap();
-        Member {
+            PeerTransport::start(identity(id), listener, receiver, TlsContext::disabled()).unwrap();
+        TestPeer {
             transport,
             ears,
             heard,
@@ -822,7 +844,7 @@ mod tests {
         }
     }
 
-    impl Member {
+    impl TestPeer {
         /// Adds these members, none of which is running.
         fn knows(self, ids: &[u64]) -> Self {
             let nowhere = |id: &u64| (*id, "127.0.0.1:1".to_owned());
@@ -830,11 +852,11 @@ mod tests {
             self
         }
 
-        fn next(&self) -> Heard {
+        fn next(&self) -> RecordedEvent {
             self.heard.recv_timeout(LIMIT).expect("nothing is heard")
         }
 
-        fn hears(&self, what: &Heard) {
+        fn hears(&self, what: &RecordedEvent) {
             while self.next() != *what {}
         }
     }
@@ -842,30 +864,30 @@ mod tests {
     #[test]
     fn a_panic_is_told() {
         let one = member(1, None, None).knows(&[UNBEARABLE]);
-        greet(&mut open(&one), UNBEARABLE, Lane::Words);
-        one.hears(&Heard::Failed);
+        greet(&mut open(&one), UNBEARABLE, PeerChannelKind::Words);
+        one.hears(&RecordedEvent::Failed);
     }
 
     fn word(from: u64, to: u64) -> PeerMessage {
-        let mut m = PeerMessage::new(Type::Heartbeat, from, to);
+        let mut m = PeerMessage::new(PeerMessageType::Heartbeat, from, to);
         m.term = 1;
         m
     }
 
     fn entries(from: u64, to: u64, bytes: u32) -> PeerMessage {
-        let mut m = PeerMessage::new(Type::Append, from, to);
+        let mut m = PeerMessage::new(PeerMessageType::Append, from, to);
         m.term = 1;
-        m.entries.push(Descriptor {
+        m.entries.push(EntryDescriptor {
             index: 1,
             term: 1,
             position: 0,
             len: bytes,
-            kind: Kind::Records,
+            kind: RaftEntryKind::Records,
         });
         m
     }
 
-    fn send(from: &Member, m: &PeerMessage) -> bool {
+    fn send(from: &TestPeer, m: &PeerMessage) -> bool {
         let frames = |out: &mut Vec<u8>| {
             out.resize(out.len() + m.frames_len() as usize, 7);
             Ok(())
@@ -874,14 +896,14 @@ mod tests {
     }
 
     /// Opens a connection like a member, by hand.
-    fn open(to: &Member) -> StdStream {
+    fn open(to: &TestPeer) -> StdStream {
         let stream = StdStream::connect(&to.port).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream
     }
 
-    fn greet(stream: &mut StdStream, id: u64, lane: Lane) {
-        let bytes = greeting::encode(&identity(id), lane);
+    fn greet(stream: &mut StdStream, id: u64, lane: PeerChannelKind) {
+        let bytes = handshake::encode(&identity(id), lane);
         stream.write_all(&bytes).unwrap();
     }
 
@@ -923,7 +945,7 @@ mod tests {
         };
         let until = Instant::now() + LIMIT;
         let piece = 1 << 20;
-        while heard().0 < ROOM_ENTRIES / piece - 1 || heard().1 < OUTBOX_ENTRIES / 2 {
+        while heard().0 < ENTRY_RECEIVE_BYTES / piece - 1 || heard().1 < ENTRY_OUTBOX_BYTES / 2 {
             assert!(Instant::now() < until, "{:?}", heard());
             if !send(&two, &entries(2, 1, piece as u32)) {
                 std::thread::yield_now();
@@ -936,17 +958,17 @@ mod tests {
         reaches(&one, &entries(1, 3, 100), &three);
         reaches(&one, &word(1, 2), &two);
         let kept: usize = one.ears.kept.lock().iter().map(|d| d.frames.len()).sum();
-        assert!(kept <= ROOM_ENTRIES, "{kept}");
+        assert!(kept <= ENTRY_RECEIVE_BYTES, "{kept}");
         // Messages arrive again once there is room.
         while one.heard.try_recv().is_ok() {}
         one.ears.kept.lock().clear();
-        one.hears(&Heard::Message(2, Type::Append));
+        one.hears(&RecordedEvent::Message(2, PeerMessageType::Append));
     }
 
     /// Repeats a message until it arrives, because messages sent before the connection exists are dropped.
-    fn reaches(from: &Member, m: &PeerMessage, to: &Member) {
+    fn reaches(from: &TestPeer, m: &PeerMessage, to: &TestPeer) {
         let until = Instant::now() + LIMIT;
-        let wanted = Heard::Message(m.from, m.kind);
+        let wanted = RecordedEvent::Message(m.from, m.kind);
         loop {
             assert!(Instant::now() < until, "{wanted:?} does not come");
             send(from, m);
@@ -962,35 +984,44 @@ mod tests {
     fn a_newer_connection_takes_the_place_of_the_older_and_nobody_is_lost() {
         let one = member(1, None, None).knows(&[2]);
         let (mut older, mut newer) = (open(&one), open(&one));
-        greet(&mut older, 2, Lane::Words);
-        assert_eq!(one.next(), Heard::Greeted(2));
+        greet(&mut older, 2, PeerChannelKind::Words);
+        assert_eq!(one.next(), RecordedEvent::Greeted(2));
         say(&mut older, &word(2, 1));
-        assert_eq!(one.next(), Heard::Message(2, Type::Heartbeat));
-        greet(&mut newer, 2, Lane::Words);
-        assert_eq!(one.next(), Heard::Greeted(2));
+        assert_eq!(
+            one.next(),
+            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+        );
+        greet(&mut newer, 2, PeerChannelKind::Words);
+        assert_eq!(one.next(), RecordedEvent::Greeted(2));
         ends(&mut older);
         say(&mut newer, &word(2, 1));
-        assert_eq!(one.next(), Heard::Message(2, Type::Heartbeat));
+        assert_eq!(
+            one.next(),
+            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+        );
         // The other purpose has another connection.
         let mut beside = open(&one);
-        greet(&mut beside, 2, Lane::Entries);
-        assert_eq!(one.next(), Heard::Greeted(2));
+        greet(&mut beside, 2, PeerChannelKind::Entries);
+        assert_eq!(one.next(), RecordedEvent::Greeted(2));
         say(&mut newer, &word(2, 1));
-        assert_eq!(one.next(), Heard::Message(2, Type::Heartbeat));
+        assert_eq!(
+            one.next(),
+            RecordedEvent::Message(2, PeerMessageType::Heartbeat)
+        );
         drop(newer);
-        assert_eq!(one.next(), Heard::Lost(2));
+        assert_eq!(one.next(), RecordedEvent::Lost(2));
     }
 
     #[test]
     fn a_connection_that_greets_late_does_not_take_the_place_of_a_newer_one() {
         let one = member(1, None, None).knows(&[2]);
         let (mut older, mut newer) = (open(&one), open(&one));
-        greet(&mut newer, 2, Lane::Words);
-        assert_eq!(one.next(), Heard::Greeted(2));
-        greet(&mut older, 2, Lane::Words);
+        greet(&mut newer, 2, PeerChannelKind::Words);
+        assert_eq!(one.next(), RecordedEvent::Greeted(2));
+        greet(&mut older, 2, PeerChannelKind::Words);
         ends(&mut older);
         say(&mut newer, &word(2, 1));
-        one.hears(&Heard::Message(2, Type::Heartbeat));
+        one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
         assert!(one.heard.try_recv().is_err(), "nobody is lost");
     }
 
@@ -998,11 +1029,11 @@ mod tests {
     fn a_member_that_comes_again_and_again_is_heard_each_time() {
         let one = member(1, None, None).knows(&[2]);
         let mut held = Vec::new();
-        for _ in 0..4 * MAX_UNGREETED {
+        for _ in 0..4 * MAX_PENDING_HANDSHAKES {
             let mut stream = open(&one);
-            greet(&mut stream, 2, Lane::Words);
+            greet(&mut stream, 2, PeerChannelKind::Words);
             say(&mut stream, &word(2, 1));
-            one.hears(&Heard::Message(2, Type::Heartbeat));
+            one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
             // This machine lost its power, so its connection is not closed.
             held.push(stream);
         }
@@ -1012,30 +1043,32 @@ mod tests {
         }
         assert_eq!(one.transport.callers.lock().greeted.len(), 1);
         newest.shutdown(Shutdown::Both).unwrap();
-        one.hears(&Heard::Lost(2));
+        one.hears(&RecordedEvent::Lost(2));
     }
 
     #[test]
     fn who_says_nothing_or_nothing_sensible_is_not_listened_to_for_long() {
         let one = member(1, None, None).knows(&[2]);
-        let mut silent: Vec<StdStream> = (0..2 * MAX_UNGREETED).map(|_| open(&one)).collect();
-        let first: Vec<StdStream> = silent.drain(..MAX_UNGREETED).collect();
+        let mut silent: Vec<StdStream> = (0..2 * MAX_PENDING_HANDSHAKES)
+            .map(|_| open(&one))
+            .collect();
+        let first: Vec<StdStream> = silent.drain(..MAX_PENDING_HANDSHAKES).collect();
         for mut stream in first {
             ends(&mut stream);
         }
         // Every byte arrives in time, but the greeting as a whole does not.
         let mut slow = silent.pop().unwrap();
-        let bytes = greeting::encode(&identity(2), Lane::Words);
+        let bytes = handshake::encode(&identity(2), PeerChannelKind::Words);
         slow.write_all(&bytes[..1]).unwrap();
         let http = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
         let garbage = vec![0xff; 1000];
         let mut other_group = identity(2);
         other_group.group = "another".into();
-        let other_group = greeting::encode(&other_group, Lane::Words);
-        let itself = greeting::encode(&identity(1), Lane::Words);
+        let other_group = handshake::encode(&other_group, PeerChannelKind::Words);
+        let itself = handshake::encode(&identity(1), PeerChannelKind::Words);
         let mut other_version = bytes.clone();
         other_version[4] += 1;
-        let good = greeting::encode(&identity(2), Lane::Entries);
+        let good = handshake::encode(&identity(2), PeerChannelKind::Entries);
         let long = [&good[..], &u32::MAX.to_be_bytes(), &[0; 4]].concat();
         let many = [&good[..], &100_u32.to_be_bytes(), &[0xff; 4]].concat();
         let none = [&good[..], &100_u32.to_be_bytes(), &[0; 4], &[9; 100]].concat();
@@ -1068,27 +1101,27 @@ mod tests {
     fn who_is_refused_is_not_listened_to_and_strangers_are_few() {
         let one = member(1, None, Some(3)).knows(&[2, 3]);
         let mut refused = open(&one);
-        greet(&mut refused, 3, Lane::Words);
+        greet(&mut refused, 3, PeerChannelKind::Words);
         ends(&mut refused);
         let mut known = open(&one);
-        greet(&mut known, 2, Lane::Words);
-        one.hears(&Heard::Greeted(2));
+        greet(&mut known, 2, PeerChannelKind::Words);
+        one.hears(&RecordedEvent::Greeted(2));
         let mut strangers = Vec::new();
-        for id in 10..10 + 2 * MAX_STRANGERS as u64 {
+        for id in 10..10 + 2 * MAX_UNKNOWN_PEERS as u64 {
             let mut stream = open(&one);
-            greet(&mut stream, id, Lane::Words);
+            greet(&mut stream, id, PeerChannelKind::Words);
             say(&mut stream, &word(id, 1));
-            one.hears(&Heard::Message(id, Type::Heartbeat));
+            one.hears(&RecordedEvent::Message(id, PeerMessageType::Heartbeat));
             strangers.push(stream);
         }
-        for stream in &mut strangers[..MAX_STRANGERS] {
+        for stream in &mut strangers[..MAX_UNKNOWN_PEERS] {
             ends(stream);
         }
         say(&mut known, &word(2, 1));
-        one.hears(&Heard::Message(2, Type::Heartbeat));
+        one.hears(&RecordedEvent::Message(2, PeerMessageType::Heartbeat));
         assert_eq!(
             one.transport.callers.lock().greeted.len(),
-            MAX_STRANGERS + 1
+            MAX_UNKNOWN_PEERS + 1
         );
     }
 
@@ -1100,7 +1133,7 @@ mod tests {
             .build()
             .unwrap();
         let stream = runtime.block_on(TcpStream::connect(&one.port)).unwrap();
-        watch(&stream);
+        enable_keepalive(&stream);
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
@@ -1110,11 +1143,15 @@ mod tests {
 
     #[test]
     fn one_of_many_warnings_is_given() {
-        let rarely = Rarely::default();
+        let rarely = WarningThrottle::default();
         assert_eq!(rarely.due(), Some(0));
         assert_eq!(rarely.due(), None);
         assert_eq!(rarely.due(), None);
-        let past = rarely.0.lock().take().map(|(at, n)| (at - WARN_EVERY, n));
+        let past = rarely
+            .0
+            .lock()
+            .take()
+            .map(|(at, n)| (at - WARN_INTERVAL, n));
         *rarely.0.lock() = past;
         assert_eq!(rarely.due(), Some(2));
     }

@@ -20,9 +20,9 @@ use protocol::message::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use crate::leases::handle::Handle;
-use crate::leases::queue::BatchId;
-use crate::leases::{QueueId, Source};
+use crate::leases::handle::ReceiptHandle;
+use crate::leases::queue::PopBatchId;
+use crate::leases::{PopQueueId, PopSource};
 
 /// Limits for the properties of users, as in the original.
 const MAX_PROPERTIES: usize = 128;
@@ -101,7 +101,7 @@ const RESERVED: &[&str] = &[
 
 /// A checked message as the broker stores it.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct ValidatedMessage {
     pub(super) message_id: String,
     pub(super) properties: String,
     /// Never compressed, because some clients cannot read compressed bodies.
@@ -113,7 +113,11 @@ pub(super) struct Outgoing {
 }
 
 /// Checks a message in the same order as the original. `most` is the limit for its body.
-pub(super) fn outgoing(topic: &str, message: Message, most: usize) -> Result<Outgoing, Status> {
+pub(super) fn validate_message(
+    topic: &str,
+    message: Message,
+    most: usize,
+) -> Result<ValidatedMessage, Status> {
     let refuse = |code, text: &str| Err(Status::new(code, text));
     let system = message.system_properties.unwrap_or_default();
     if message.body.is_empty() {
@@ -241,7 +245,7 @@ pub(super) fn outgoing(topic: &str, message: Message, most: usize) -> Result<Out
             push_property(&mut text, name, value.as_bytes());
         }
     }
-    Ok(Outgoing {
+    Ok(ValidatedMessage {
         message_id: system.message_id,
         properties: String::from_utf8_lossy(&text).into_owned(),
         body,
@@ -277,7 +281,7 @@ pub(super) fn queue_of_group(group: &str, queues: i32) -> i32 {
 }
 
 /// The types of messages that a topic takes, by its attribute `message.type`.
-pub(super) fn accepted(attribute: Option<&str>) -> Vec<i32> {
+pub(super) fn accepted_message_types(attribute: Option<&str>) -> Vec<i32> {
     match attribute {
         Some("FIFO") => vec![message_type::FIFO],
         Some("DELAY") => vec![message_type::DELAY],
@@ -297,7 +301,7 @@ pub(super) fn accepted(attribute: Option<&str>) -> Vec<i32> {
 /// `ExponentialRetryPolicy`). Clients use the last time for all further attempts. All clients know a list, and some know nothing else.
 pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     /// Longest list. Doubled times reach their limit long before.
-    const MOST: usize = 64;
+    const MAX_RETRY_DELAYS: usize = 64;
     const LONGEST_MS: f64 = 2.0 * 3_600_000.0;
     if policy["type"] != "EXPONENTIAL" {
         let next = policy["customizedRetryPolicy"]["next"].as_array()?;
@@ -311,7 +315,7 @@ pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     let (max, multiplier) = (field("max", LONGEST_MS), field("multiplier", 2.0).max(1.0));
     let mut next = vec![field("initial", 5_000.0).min(max)];
     while let Some(last) = next.last().filter(|last| **last < max)
-        && next.len() < MOST
+        && next.len() < MAX_RETRY_DELAYS
     {
         next.push((last * multiplier).min(max));
     }
@@ -342,9 +346,9 @@ pub(super) fn status(code: i32, remark: Option<&str>) -> Status {
 }
 
 /// A message that a consumer gets.
-pub(super) struct Popped<'a> {
+pub(super) struct PoppedMessage<'a> {
     pub(super) record: RecordView<'a>,
-    pub(super) handle: Handle,
+    pub(super) handle: ReceiptHandle,
     /// How many times it was handed out before.
     pub(super) repeats: i32,
 }
@@ -359,7 +363,7 @@ fn entries(list: Option<&str>) -> impl Iterator<Item = (&str, &str, &str)> {
 }
 
 /// The messages of an answer to POP_MESSAGE. A message from a retry topic has its handle with it.
-pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<Popped<'a>> {
+pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<PoppedMessage<'a>> {
     let Ok(header) = answer.header::<PopMessageResponseHeader>() else {
         return Vec::new();
     };
@@ -375,17 +379,17 @@ pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<
         let (queue, offset) = (record.queue_id, record.queue_offset);
         let own = record.property(property::POP_CK);
         let own = own.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let handle: Handle = match own {
+        let handle: ReceiptHandle = match own {
             Some(handle) => handle,
-            None => Handle {
-                batch: BatchId {
+            None => ReceiptHandle {
+                batch: PopBatchId {
                     start: *starts.get(&queue)?,
                     pop_time: header.pop_time,
                 },
                 invisible_ms: header.invisible_time,
                 revive_queue_id: header.revive_qid,
-                queue: QueueId {
-                    source: Source::Topic,
+                queue: PopQueueId {
+                    source: PopSource::Topic,
                     id: queue,
                 },
                 broker_name: broker_name.into(),
@@ -395,7 +399,7 @@ pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<
         let source = (handle.queue.source as u8).to_string();
         let place = format!("qo{queue}%{offset}");
         let counted = repeats.get(&(&*source, &*place)).copied();
-        Some(Popped {
+        Some(PoppedMessage {
             repeats: counted.unwrap_or(record.reconsume_times),
             record,
             handle,
@@ -405,7 +409,7 @@ pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<
 }
 
 /// A stored message as clients get it.
-pub(super) fn incoming(record: &RecordView<'_>) -> Message {
+pub(super) fn to_grpc_message(record: &RecordView<'_>) -> Message {
     let mut users = BTreeMap::new();
     let mut own = BTreeMap::new();
     for (name, value) in properties(record.properties) {
@@ -524,10 +528,10 @@ impl<'a> TransactionId<'a> {
 }
 
 /// Asks a producer what became of a transaction, from a CHECK_TRANSACTION_STATE.
-pub(super) fn question(asked: &RemotingCommand) -> Option<TelemetryCommand> {
+pub(super) fn transaction_check_command(asked: &RemotingCommand) -> Option<TelemetryCommand> {
     let header: CheckTransactionStateRequestHeader = asked.header().ok()?;
     let record = RecordView::parse(&asked.body).ok()?;
-    let message = incoming(&record);
+    let message = to_grpc_message(&record);
     let system = message.system_properties.as_ref()?;
     let transaction = TransactionId {
         log_offset: header.commit_log_offset,
@@ -556,7 +560,7 @@ mod tests {
 
     use flate2::Compression;
     use flate2::write::{GzEncoder, ZlibEncoder};
-    use protocol::message::{Record, find_property};
+    use protocol::message::{MessageRecord, find_property};
 
     use super::*;
 
@@ -590,7 +594,7 @@ mod tests {
 
     #[test]
     fn a_message_is_checked_and_gets_the_properties_of_the_original() {
-        let sent = outgoing(
+        let sent = validate_message(
             "T",
             message(SystemProperties {
                 tag: Some("t".to_owned()),
@@ -616,7 +620,7 @@ mod tests {
         let wrong = |change: &dyn Fn(&mut Message)| {
             let mut message = message(SystemProperties::default());
             change(&mut message);
-            outgoing("T", message, 100).unwrap_err().code
+            validate_message("T", message, 100).unwrap_err().code
         };
         let system = |message: &mut Message| message.system_properties.take().unwrap();
         assert_eq!(wrong(&|m| m.body = Bytes::new()), code::MESSAGE_BODY_EMPTY);
@@ -655,16 +659,16 @@ mod tests {
                 ..SystemProperties::default()
             })
         };
-        assert_eq!(outgoing("T", sent.clone(), 500).unwrap().body, text);
+        assert_eq!(validate_message("T", sent.clone(), 500).unwrap().body, text);
         assert_eq!(
-            outgoing("T", sent, 499).unwrap_err().code,
+            validate_message("T", sent, 499).unwrap_err().code,
             code::MESSAGE_BODY_TOO_LARGE
         );
         let mut zlib = ZlibEncoder::new(Vec::new(), Compression::default());
         zlib.write_all(&text).unwrap();
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut bytes = Vec::new();
-        Record {
+        MessageRecord {
             queue_id: 1,
             flag: 0,
             queue_offset: 2,
@@ -682,7 +686,7 @@ mod tests {
         }
         .encode(&mut bytes)
         .unwrap();
-        let got = incoming(&RecordView::parse(&bytes).unwrap());
+        let got = to_grpc_message(&RecordView::parse(&bytes).unwrap());
         assert_eq!(got.body, text);
         assert_eq!(got.user_properties.len(), 1);
         let system = got.system_properties.unwrap();
@@ -716,7 +720,7 @@ mod tests {
             message
                 .user_properties
                 .insert(name.to_owned(), "1".to_owned());
-            let sent = outgoing("T", message, 100).unwrap();
+            let sent = validate_message("T", message, 100).unwrap();
             assert!(find_property(sent.properties.as_bytes(), name).is_some());
         }
     }

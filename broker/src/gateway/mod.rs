@@ -14,7 +14,7 @@ use futures::channel::mpsc;
 use futures::future::join_all;
 use futures::{SinkExt, StreamExt};
 use grpc::message::*;
-use grpc::{Caller, Failure, Limits, Messages, code};
+use grpc::{CallContext, GrpcError, GrpcServerLimits, RequestStream, code};
 use parking_lot::Mutex;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
@@ -23,32 +23,32 @@ use protocol::header::{
 };
 use protocol::message::{RecordView, sys_flag};
 use protocol::{RemotingCommand, request_code};
-use remoting::signature::Secret;
+use remoting::signature::SigningKey;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use self::messages::TransactionId;
-use self::route::Way;
-use self::session::{GONE_MS, LEASE_MS, Session};
-use crate::State;
-use crate::leases::QueueId;
-use crate::leases::handle::Handle;
-use crate::leases::queue::{BatchId, MAX_BATCH};
-use crate::leases::record::Writer;
-use crate::messaging::leases::{self, Claim};
-use crate::processor::{self, FrontDoor};
+use self::route::EndpointMapping;
+use self::session::{DISCONNECTED_LEASE_MS, GrpcSession, LEASE_MS};
+use crate::BrokerState;
+use crate::leases::PopQueueId;
+use crate::leases::handle::ReceiptHandle;
+use crate::leases::queue::{MAX_BATCH, PopBatchId};
+use crate::leases::record::LeaseRecordWriter;
+use crate::messaging::leases::{self, LeasedMessageRef};
+use crate::processor::{self, RequestDispatcher};
 
 /// Longest request: 32 messages of 4 MiB, as in the original.
 const REQUEST_BYTES: usize = 130 << 20;
 /// Calls of a connection at the same time.
-const CALLS: u32 = 10_000;
+const MAX_CONCURRENT_CALLS: u32 = 10_000;
 /// How long calls may go on after a shutdown was requested.
 const LINGER: Duration = Duration::from_secs(1);
 /// Interval in which the leases of push consumers are looked at.
-const RENEW_EVERY: Duration = Duration::from_secs(5);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Limit for a call whose client did not say how long it waits.
-const PATIENCE: Duration = Duration::from_secs(5);
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that a consumer waits for messages in one call.
 const MAX_POLL: Duration = Duration::from_secs(20);
 /// The answer of a poll must be on its way this long before the client gives up.
@@ -56,25 +56,25 @@ const POLL_MARGIN: Duration = Duration::from_millis(500);
 /// Limits for the time that a consumer has for a message, in ms.
 const INVISIBLE_MS: std::ops::RangeInclusive<i64> = 10_000..=12 * 3_600_000;
 /// Commands that may wait for a client.
-const COMMANDS: usize = 1_024;
+const MAX_QUEUED_COMMANDS: usize = 1_024;
 /// How long an acknowledgement waits until the leases have been read from the log.
-const WAIT_KNOWN: Duration = Duration::from_secs(5);
+const LEASE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Where a new group begins: at the last message.
 const FROM_LAST: i32 = 1;
 
 /// What all sessions share.
-pub(crate) struct Gateway {
-    broker: Arc<State>,
-    door: Arc<FrontDoor>,
-    way: Way,
+pub(crate) struct GrpcGateway {
+    broker: Arc<BrokerState>,
+    door: Arc<RequestDispatcher>,
+    way: EndpointMapping,
     local: SocketAddr,
     most_sessions: usize,
-    sessions: Mutex<HashMap<String, Arc<Session>>>,
+    sessions: Mutex<HashMap<String, Arc<GrpcSession>>>,
 }
 
 /// Serves gRPC clients until `stop` is cancelled. `is_outside`: they cannot reach the brokers' own addresses.
 pub(crate) async fn serve(
-    door: Arc<FrontDoor>,
+    door: Arc<RequestDispatcher>,
     listener: TcpListener,
     is_outside: bool,
     stop: CancellationToken,
@@ -84,8 +84,8 @@ pub(crate) async fn serve(
     let local = listener.local_addr().unwrap_or(remoting);
     let raw = &broker.node.settings.raw;
     let connections = usize::try_from(raw.max_connections).unwrap_or(1);
-    let gateway = Arc::new(Gateway {
-        way: Way {
+    let gateway = Arc::new(GrpcGateway {
+        way: EndpointMapping {
             distance: i32::from(raw.grpc_server_port) - i32::from(remoting.port()),
             is_outside,
         },
@@ -95,20 +95,20 @@ pub(crate) async fn serve(
         broker,
         door,
     });
-    let limits = Limits {
+    let limits = GrpcServerLimits {
         connections,
-        requests: CALLS,
+        requests: MAX_CONCURRENT_CALLS,
         request_bytes: REQUEST_BYTES,
         linger: LINGER,
     };
     let tls = Arc::clone(&gateway.broker.node.tls);
     let accept = move |stream| {
         let tls = Arc::clone(&tls);
-        async move { tls.accept_or_tell(stream).await.ok() }
+        async move { tls.accept_or_log(stream).await.ok() }
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
     let renewing = async {
-        while tokio::time::timeout(RENEW_EVERY, stop.cancelled())
+        while tokio::time::timeout(RENEW_INTERVAL, stop.cancelled())
             .await
             .is_err()
         {
@@ -122,13 +122,13 @@ pub(crate) async fn serve(
 }
 
 /// Answers that say in a field whether the call has succeeded.
-trait Answer: Default {
+trait GrpcResponse: Default {
     fn with(self, status: Status) -> Self;
 }
 
 macro_rules! answers {
     ($($name:ident)*) => {
-        $(impl Answer for $name {
+        $(impl GrpcResponse for $name {
             fn with(mut self, status: Status) -> Self {
                 self.status = Some(status);
                 self
@@ -142,7 +142,7 @@ answers! {
     ForwardMessageToDeadLetterQueueResponse EndTransactionResponse RecallMessageResponse
 }
 
-fn answer<A: Answer>(result: Result<A, Status>) -> A {
+fn answer<A: GrpcResponse>(result: Result<A, Status>) -> A {
     match result {
         Ok(answer) => answer.with(Status::ok()),
         Err(status) => A::default().with(status),
@@ -150,7 +150,7 @@ fn answer<A: Answer>(result: Result<A, Status>) -> A {
 }
 
 /// The status of a call with several outcomes.
-fn common<'a>(mut all: impl Iterator<Item = &'a Option<Status>>) -> Status {
+fn combined_status<'a>(mut all: impl Iterator<Item = &'a Option<Status>>) -> Status {
     let Some(Some(first)) = all.next() else {
         return Status::new(code::BAD_REQUEST, "the request is empty");
     };
@@ -189,15 +189,15 @@ fn filter_of(filter: Option<&FilterExpression>) -> (&'static str, &str) {
 }
 
 /// The acknowledgement of one message.
-struct Claimed {
+struct AckTarget {
     group: String,
     topic: String,
-    handle: Handle,
+    handle: ReceiptHandle,
 }
 
-impl Claimed {
-    fn claim(&self) -> Claim<'_> {
-        Claim {
+impl AckTarget {
+    fn claim(&self) -> LeasedMessageRef<'_> {
+        LeasedMessageRef {
             group: &self.group,
             topic: &self.topic,
             queue: self.handle.queue,
@@ -223,21 +223,21 @@ impl Claimed {
     }
 }
 
-impl Gateway {
+impl GrpcGateway {
     /// Refuses requests without a valid account, if access control is on.
-    fn admit(&self, from: &Caller) -> Result<(), Status> {
-        let Some(guard) = &self.door.guard else {
+    fn authenticate(&self, from: &CallContext) -> Result<(), Status> {
+        let Some(guard) = &self.door.authorizer else {
             return Ok(());
         };
         let signed = &from.signed;
         let is_signed =
-            |secret: &Secret| secret.has_signed(signed.text.as_bytes(), &signed.signature);
+            |secret: &SigningKey| secret.has_signed(signed.text.as_bytes(), &signed.signature);
         processor::refuse_unsigned(guard, from.peer, &signed.access_key, is_signed)
             .map_err(|denied| Status::new(code::UNAUTHORIZED, denied.to_string()))
     }
 
-    fn session(&self, from: &Caller) -> Result<Arc<Session>, Status> {
-        self.admit(from)?;
+    fn session(&self, from: &CallContext) -> Result<Arc<GrpcSession>, Status> {
+        self.authenticate(from)?;
         if from.client_id.is_empty() {
             return Err(Status::new(
                 code::CLIENT_ID_REQUIRED,
@@ -256,7 +256,7 @@ impl Gateway {
                 "the broker has too many clients",
             ));
         }
-        let session = Arc::new(Session::open(&self.door, from, self.local));
+        let session = Arc::new(GrpcSession::open(&self.door, from, self.local));
         if let Some(before) = sessions.insert(from.client_id.clone(), Arc::clone(&session)) {
             before.close();
             before.renew(&self.broker);
@@ -265,9 +265,9 @@ impl Gateway {
     }
 
     fn renew(&self) {
-        let all: Vec<Arc<Session>> = self.sessions.lock().values().cloned().collect();
+        let all: Vec<Arc<GrpcSession>> = self.sessions.lock().values().cloned().collect();
         for session in &all {
-            session.tend();
+            session.check_idle();
             session.renew(&self.broker);
         }
         self.sessions.lock().retain(|_, session| session.is_open());
@@ -284,7 +284,7 @@ impl Gateway {
 
     async fn send(
         &self,
-        session: &Session,
+        session: &GrpcSession,
         patience: Duration,
         mut message: Message,
     ) -> Result<SendResultEntry, Status> {
@@ -297,9 +297,9 @@ impl Gateway {
         };
         let config = self.broker.node.config();
         let most = usize::try_from(config.max_message_size).unwrap_or(0);
-        let sent = messages::outgoing(&name, message, most)?;
+        let sent = messages::validate_message(&name, message, most)?;
         let attribute = topic.config.attributes.get("message.type");
-        if !messages::accepted(attribute.map(String::as_str)).contains(&sent.kind) {
+        if !messages::accepted_message_types(attribute.map(String::as_str)).contains(&sent.kind) {
             return Err(Status::new(
                 code::MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
                 format!(
@@ -309,7 +309,7 @@ impl Gateway {
             ));
         }
         let is_half = sent.kind == message_type::TRANSACTION;
-        if session.publishes(&name) && is_half {
+        if session.add_publication(&name) && is_half {
             // Otherwise nobody could be asked for the transaction until the next heartbeat.
             session.heartbeat().await?;
         }
@@ -333,7 +333,7 @@ impl Gateway {
             .with_ext("g", born.to_string())
             .with_ext("i", sent.properties)
             .with_body(sent.body);
-        let answer = session.ask(request, patience).await?;
+        let answer = session.invoke(request, patience).await?;
         let stored: SendMessageResponseHeader = answer.header().map_err(unreadable)?;
         let transaction =
             TransactionId::of_send(&stored.msg_id, stored.queue_offset, &sent.message_id);
@@ -350,7 +350,7 @@ impl Gateway {
     /// Pops messages. If the client has gone meanwhile, they are free soon.
     async fn receive(
         self: &Arc<Self>,
-        from: Caller,
+        from: CallContext,
         request: ReceiveMessageRequest,
     ) -> Result<Vec<Message>, Status> {
         let session = self.session(&from)?;
@@ -370,14 +370,14 @@ impl Gateway {
                 "the invisible duration must lie between 10 seconds and 12 hours",
             ));
         }
-        let is_new = session.consumes(&group, &topic, (kind, expression), is_push);
+        let is_new = session.add_subscription(&group, &topic, (kind, expression), is_push);
         if is_new {
             session.heartbeat().await?;
         }
         let asked = request.long_polling_timeout.map(|time| time.millis());
         let asked = asked.and_then(|time| u64::try_from(time).ok());
         let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);
-        let left = from.patience.unwrap_or(MAX_POLL + POLL_MARGIN);
+        let left = from.timeout.unwrap_or(MAX_POLL + POLL_MARGIN);
         let poll = poll.min(left.saturating_sub(POLL_MARGIN));
         let is_ordered = self.is_ordered(&group);
         let most = i32::try_from(MAX_BATCH).unwrap_or(1);
@@ -401,7 +401,7 @@ impl Gateway {
         let gateway = Arc::clone(self);
         // The call ends when the client goes, but the broker must know what becomes of the messages.
         tokio::spawn(async move {
-            let answer = session.ask(command, poll + PATIENCE).await;
+            let answer = session.invoke(command, poll + DEFAULT_CALL_TIMEOUT).await;
             let (messages, batches) = match answer {
                 Ok(answer) => {
                     let (messages, batches) = gateway.popped(&header, &answer);
@@ -414,7 +414,7 @@ impl Gateway {
                 gateway.give_back(&header, &batches);
             } else if is_push {
                 for (queue, batch) in batches {
-                    session.holds(&header.consumer_group, &header.topic, queue, batch);
+                    session.track_leases(&header.consumer_group, &header.topic, queue, batch);
                 }
             }
         });
@@ -429,12 +429,12 @@ impl Gateway {
         &self,
         header: &PopMessageRequestHeader,
         answer: &RemotingCommand,
-    ) -> (Vec<Message>, BTreeMap<QueueId, BatchId>) {
+    ) -> (Vec<Message>, BTreeMap<PopQueueId, PopBatchId>) {
         let mut batches = BTreeMap::new();
         let mut all = Vec::new();
         for popped in messages::popped(answer, self.broker.node.name()) {
             batches.insert(popped.handle.queue, popped.handle.batch);
-            let mut message = messages::incoming(&popped.record);
+            let mut message = messages::to_grpc_message(&popped.record);
             message.topic = Some(Resource::named(&*header.topic));
             let system = message.system_properties.get_or_insert_default();
             system.receipt_handle = Some(popped.handle.to_string());
@@ -445,12 +445,23 @@ impl Gateway {
         (all, batches)
     }
 
-    fn give_back(&self, header: &PopMessageRequestHeader, batches: &BTreeMap<QueueId, BatchId>) {
+    fn give_back(
+        &self,
+        header: &PopMessageRequestHeader,
+        batches: &BTreeMap<PopQueueId, PopBatchId>,
+    ) {
         let (group, topic) = (&header.consumer_group, &header.topic);
-        let mut writer = Writer::default();
+        let mut writer = LeaseRecordWriter::default();
         for (queue, batch) in batches {
             let place = (*queue, *batch);
-            leases::renew(&self.broker, group, topic, place, GONE_MS, &mut writer);
+            leases::renew(
+                &self.broker,
+                group,
+                topic,
+                place,
+                DISCONNECTED_LEASE_MS,
+                &mut writer,
+            );
         }
         match leases::store(&self.broker, &mut writer) {
             Ok(_) => self.broker.store.drive(),
@@ -461,19 +472,24 @@ impl Gateway {
     }
 
     /// Finds the message of a handle.
-    async fn claimed(&self, group: &str, topic: &str, handle: &str) -> Result<Claimed, Status> {
+    async fn resolve_handle(
+        &self,
+        group: &str,
+        topic: &str,
+        handle: &str,
+    ) -> Result<AckTarget, Status> {
         let invalid = |text: &str| Status::new(code::INVALID_RECEIPT_HANDLE, text);
-        let handle: Handle = handle
+        let handle: ReceiptHandle = handle
             .parse()
             .map_err(|_| invalid("this is no receipt handle"))?;
         if *handle.broker_name != *self.broker.node.name() {
             return Err(invalid("the receipt handle is from another broker"));
         }
         if self.broker.node.is_master() {
-            let known = tokio::time::timeout(WAIT_KNOWN, self.broker.leases.known());
+            let known = tokio::time::timeout(LEASE_LOAD_TIMEOUT, self.broker.leases.wait_loaded());
             let _ = known.await;
         }
-        Ok(Claimed {
+        Ok(AckTarget {
             group: group.to_owned(),
             topic: topic.to_owned(),
             handle,
@@ -482,7 +498,7 @@ impl Gateway {
 
     /// Refuses an expired handle, because another consumer may have the message by now. Only the master can tell; others pass requests
     /// on to it.
-    fn check_held(&self, claimed: &Claimed) -> Result<(), Status> {
+    fn check_held(&self, claimed: &AckTarget) -> Result<(), Status> {
         let is_master = self.broker.node.is_master();
         match !is_master || leases::is_held(&self.broker, &claimed.claim()) {
             true => Ok(()),
@@ -495,11 +511,11 @@ impl Gateway {
 
     async fn acknowledge(
         &self,
-        session: &Session,
+        session: &GrpcSession,
         (group, topic): (&str, &str),
         handle: &str,
     ) -> Result<(), Status> {
-        let claimed = self.claimed(group, topic, handle).await?;
+        let claimed = self.resolve_handle(group, topic, handle).await?;
         if let Err(expired) = self.check_held(&claimed) {
             // The client repeats an acknowledgement if it got no answer to the first one.
             let ends = claimed.handle.batch.pop_time + claimed.handle.invisible_ms;
@@ -507,13 +523,15 @@ impl Gateway {
                 && leases::is_acknowledged(&self.broker, &claimed.claim());
             return if is_repeated { Ok(()) } else { Err(expired) };
         }
-        let done = session.ask(claimed.acknowledgement(), PATIENCE).await;
+        let done = session
+            .invoke(claimed.acknowledgement(), DEFAULT_CALL_TIMEOUT)
+            .await;
         done.map(|_| ())
     }
 
     async fn change(
         &self,
-        from: &Caller,
+        from: &CallContext,
         request: ChangeInvisibleDurationRequest,
     ) -> Result<ChangeInvisibleDurationResponse, Status> {
         let session = self.session(from)?;
@@ -526,7 +544,7 @@ impl Gateway {
             ));
         }
         let claimed = self
-            .claimed(&group, &topic, &request.receipt_handle)
+            .resolve_handle(&group, &topic, &request.receipt_handle)
             .await?;
         self.check_held(&claimed)?;
         let header = ChangeInvisibleTimeRequestHeader {
@@ -538,10 +556,12 @@ impl Gateway {
             invisible_time: time,
         };
         let command = RemotingCommand::request(request_code::CHANGE_MESSAGE_INVISIBLETIME);
-        let answer = session.ask(command.with_header(&header), PATIENCE).await?;
+        let answer = session
+            .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
+            .await?;
         let new: ChangeInvisibleTimeResponseHeader = answer.header().map_err(unreadable)?;
-        let handle = Handle {
-            batch: BatchId {
+        let handle = ReceiptHandle {
+            batch: PopBatchId {
                 start: claimed.handle.offset,
                 pop_time: new.pop_time,
             },
@@ -555,15 +575,15 @@ impl Gateway {
     }
 
     /// Copies a message to the dead-letter topic and acknowledges it. If the broker stops in between, both topics have it.
-    async fn bury(
+    async fn move_to_dlq(
         &self,
-        from: &Caller,
+        from: &CallContext,
         request: ForwardMessageToDeadLetterQueueRequest,
     ) -> Result<ForwardMessageToDeadLetterQueueResponse, Status> {
         let session = self.session(from)?;
         let (group, topic) = (group_of(request.group)?, topic_of(request.topic)?);
         let claimed = self
-            .claimed(&group, &topic, &request.receipt_handle)
+            .resolve_handle(&group, &topic, &request.receipt_handle)
             .await?;
         self.check_held(&claimed)?;
         let (broker, stored) = (Arc::clone(&self.broker), claimed.stored());
@@ -590,14 +610,18 @@ impl Gateway {
             max_reconsume_times: None,
         };
         let command = RemotingCommand::request(request_code::CONSUMER_SEND_MSG_BACK);
-        session.ask(command.with_header(&header), PATIENCE).await?;
-        session.ask(claimed.acknowledgement(), PATIENCE).await?;
+        session
+            .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
+            .await?;
+        session
+            .invoke(claimed.acknowledgement(), DEFAULT_CALL_TIMEOUT)
+            .await?;
         Ok(ForwardMessageToDeadLetterQueueResponse::default())
     }
 
     async fn end(
         &self,
-        from: &Caller,
+        from: &CallContext,
         request: EndTransactionRequest,
     ) -> Result<EndTransactionResponse, Status> {
         let session = self.session(from)?;
@@ -623,13 +647,15 @@ impl Gateway {
             transaction_id: Some(id.message_id.into_owned()),
         };
         let command = RemotingCommand::request(request_code::END_TRANSACTION);
-        session.ask(command.with_header(&header), PATIENCE).await?;
+        session
+            .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
+            .await?;
         Ok(EndTransactionResponse::default())
     }
 
     async fn recall(
         &self,
-        from: &Caller,
+        from: &CallContext,
         request: RecallMessageRequest,
     ) -> Result<RecallMessageResponse, Status> {
         let session = self.session(from)?;
@@ -640,7 +666,9 @@ impl Gateway {
             recall_handle: request.recall_handle,
         };
         let command = RemotingCommand::request(request_code::RECALL_MESSAGE);
-        let answer = session.ask(command.with_header(&header), PATIENCE).await?;
+        let answer = session
+            .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
+            .await?;
         let recalled: RecallMessageResponseHeader = answer.header().map_err(unreadable)?;
         Ok(RecallMessageResponse {
             message_id: recalled.msg_id,
@@ -649,11 +677,15 @@ impl Gateway {
     }
 
     /// Registers a client with its settings and returns them with the decisions of the broker.
-    async fn settle(&self, session: &Session, mut settings: Settings) -> Result<Settings, Failure> {
-        let refuse = |status: Status| Failure::invalid_argument(status.message);
+    async fn negotiate_settings(
+        &self,
+        session: &GrpcSession,
+        mut settings: Settings,
+    ) -> Result<Settings, GrpcError> {
+        let refuse = |status: Status| GrpcError::invalid_argument(status.message);
         if let Some(publishing) = &mut settings.publishing {
             for topic in publishing.topics.clone() {
-                session.publishes(&topic_of(Some(topic)).map_err(refuse)?);
+                session.add_publication(&topic_of(Some(topic)).map_err(refuse)?);
             }
             session.heartbeat().await.map_err(refuse)?;
             publishing.max_body_size = self.broker.node.config().max_message_size;
@@ -662,11 +694,16 @@ impl Gateway {
         } else if let Some(subscription) = &mut settings.subscription {
             let group = group_of(subscription.group.clone()).map_err(refuse)?;
             let kind = settings.client_type.unwrap_or_default();
-            session.joins(&group, kind);
+            session.join_group(&group, kind);
             for entry in &subscription.subscriptions {
                 let topic = topic_of(entry.topic.clone()).map_err(refuse)?;
                 let filter = filter_of(entry.expression.as_ref());
-                session.consumes(&group, &topic, filter, kind == client_type::PUSH_CONSUMER);
+                session.add_subscription(
+                    &group,
+                    &topic,
+                    filter,
+                    kind == client_type::PUSH_CONSUMER,
+                );
             }
             session.heartbeat().await.map_err(refuse)?;
             subscription.fifo = Some(self.is_ordered(&group));
@@ -674,7 +711,7 @@ impl Gateway {
             subscription.long_polling_timeout = Some(MAX_POLL.into());
             settings.backoff_policy = Some(self.consumer_backoff(&group));
         } else {
-            return Err(Failure::invalid_argument(
+            return Err(GrpcError::invalid_argument(
                 "the settings must have publishing or subscription",
             ));
         }
@@ -724,10 +761,14 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
 }
 
 /// The service is shared between calls, and some continue when their client has gone.
-impl grpc::Service for Gateway {
-    async fn query_route(&self, from: Caller, request: QueryRouteRequest) -> QueryRouteResponse {
+impl grpc::MessagingService for GrpcGateway {
+    async fn query_route(
+        &self,
+        from: CallContext,
+        request: QueryRouteRequest,
+    ) -> QueryRouteResponse {
         let found = async {
-            self.admit(&from)?;
+            self.authenticate(&from)?;
             let mut message_queues = self.queues(&topic_of(request.topic)?).await?;
             // A simple consumer asks one queue after the other, and would wait at each of an empty broker.
             if self
@@ -748,11 +789,11 @@ impl grpc::Service for Gateway {
 
     async fn query_assignment(
         &self,
-        from: Caller,
+        from: CallContext,
         request: QueryAssignmentRequest,
     ) -> QueryAssignmentResponse {
         let found = async {
-            self.admit(&from)?;
+            self.authenticate(&from)?;
             let group = group_of(request.group)?;
             let queues = self.queues(&topic_of(request.topic)?).await?;
             let assigned = route::assigned(queues, self.is_ordered(&group));
@@ -770,11 +811,11 @@ impl grpc::Service for Gateway {
         answer(found.await)
     }
 
-    async fn heartbeat(&self, from: Caller, request: HeartbeatRequest) -> HeartbeatResponse {
+    async fn heartbeat(&self, from: CallContext, request: HeartbeatRequest) -> HeartbeatResponse {
         let done = async {
             let session = self.session(&from)?;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
-                session.joins(&group.name, request.client_type);
+                session.join_group(&group.name, request.client_type);
             }
             session.heartbeat().await?;
             Ok(HeartbeatResponse::default())
@@ -784,12 +825,12 @@ impl grpc::Service for Gateway {
 
     async fn notify_client_termination(
         &self,
-        from: Caller,
+        from: CallContext,
         _: NotifyClientTerminationRequest,
     ) -> NotifyClientTerminationResponse {
-        let ended = self.admit(&from).map(|()| {
+        let ended = self.authenticate(&from).map(|()| {
             let mut sessions = self.sessions.lock();
-            let is_own = |session: &&Arc<Session>| session.belongs_to(&from);
+            let is_own = |session: &&Arc<GrpcSession>| session.belongs_to(&from);
             if sessions.get(&from.client_id).filter(is_own).is_some()
                 && let Some(session) = sessions.remove(&from.client_id)
             {
@@ -803,7 +844,11 @@ impl grpc::Service for Gateway {
         answer(ended)
     }
 
-    async fn send_message(&self, from: Caller, request: SendMessageRequest) -> SendMessageResponse {
+    async fn send_message(
+        &self,
+        from: CallContext,
+        request: SendMessageRequest,
+    ) -> SendMessageResponse {
         let session = match self.session(&from) {
             Ok(session) => session,
             Err(status) => {
@@ -813,7 +858,7 @@ impl grpc::Service for Gateway {
                 };
             }
         };
-        let patience = from.patience.unwrap_or(PATIENCE);
+        let patience = from.timeout.unwrap_or(DEFAULT_CALL_TIMEOUT);
         let send = |message| self.send(&session, patience, message);
         let entry = |sent: Result<SendResultEntry, Status>| {
             sent.unwrap_or_else(|status| SendResultEntry {
@@ -824,14 +869,14 @@ impl grpc::Service for Gateway {
         let sent = join_all(request.messages.into_iter().map(send)).await;
         let entries: Vec<SendResultEntry> = sent.into_iter().map(entry).collect();
         SendMessageResponse {
-            status: Some(common(entries.iter().map(|entry| &entry.status))),
+            status: Some(combined_status(entries.iter().map(|entry| &entry.status))),
             entries,
         }
     }
 
     async fn receive_message(
         self: Arc<Self>,
-        from: Caller,
+        from: CallContext,
         request: ReceiveMessageRequest,
     ) -> Vec<ReceiveMessageResponse> {
         let status = |status| ReceiveMessageResponse {
@@ -859,7 +904,11 @@ impl grpc::Service for Gateway {
             .collect()
     }
 
-    async fn ack_message(&self, from: Caller, request: AckMessageRequest) -> AckMessageResponse {
+    async fn ack_message(
+        &self,
+        from: CallContext,
+        request: AckMessageRequest,
+    ) -> AckMessageResponse {
         let checked = self.session(&from).and_then(|session| {
             let (group, topic) = (group_of(request.group)?, topic_of(request.topic)?);
             Ok((session, group, topic))
@@ -887,14 +936,14 @@ impl grpc::Service for Gateway {
         });
         let entries = join_all(entries).await;
         AckMessageResponse {
-            status: Some(common(entries.iter().map(|entry| &entry.status))),
+            status: Some(combined_status(entries.iter().map(|entry| &entry.status))),
             entries,
         }
     }
 
     async fn change_invisible_duration(
         &self,
-        from: Caller,
+        from: CallContext,
         request: ChangeInvisibleDurationRequest,
     ) -> ChangeInvisibleDurationResponse {
         answer(self.change(&from, request).await)
@@ -902,15 +951,15 @@ impl grpc::Service for Gateway {
 
     async fn forward_to_dead_letter_queue(
         &self,
-        from: Caller,
+        from: CallContext,
         request: ForwardMessageToDeadLetterQueueRequest,
     ) -> ForwardMessageToDeadLetterQueueResponse {
-        answer(self.bury(&from, request).await)
+        answer(self.move_to_dlq(&from, request).await)
     }
 
     async fn end_transaction(
         &self,
-        from: Caller,
+        from: CallContext,
         request: EndTransactionRequest,
     ) -> EndTransactionResponse {
         answer(self.end(&from, request).await)
@@ -918,7 +967,7 @@ impl grpc::Service for Gateway {
 
     async fn recall_message(
         &self,
-        from: Caller,
+        from: CallContext,
         request: RecallMessageRequest,
     ) -> RecallMessageResponse {
         answer(self.recall(&from, request).await)
@@ -926,13 +975,13 @@ impl grpc::Service for Gateway {
 
     async fn telemetry(
         self: Arc<Self>,
-        from: Caller,
-        mut reports: Messages,
-    ) -> Result<grpc::Commands, Failure> {
+        from: CallContext,
+        mut reports: RequestStream,
+    ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let session = self
             .session(&from)
-            .map_err(|status| Failure::invalid_argument(status.message))?;
-        let (mut commands, stream) = mpsc::channel(COMMANDS);
+            .map_err(|status| GrpcError::invalid_argument(status.message))?;
+        let (mut commands, stream) = mpsc::channel(MAX_QUEUED_COMMANDS);
         session.attach(commands.clone());
         tokio::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
@@ -940,7 +989,7 @@ impl grpc::Service for Gateway {
                 let Some(settings) = report.settings else {
                     continue;
                 };
-                let settled = self.settle(&session, settings).await;
+                let settled = self.negotiate_settings(&session, settings).await;
                 let is_refused = settled.is_err();
                 let command = settled.map(|settings| TelemetryCommand {
                     status: Some(Status::ok()),

@@ -11,12 +11,12 @@ use grpc::message::{
 use protocol::body::{BrokerData, QueueData, TopicRouteData};
 
 use super::messages;
-use crate::State;
+use crate::BrokerState;
 use crate::topic::{Topic, perm};
 
 /// How clients reach the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct EndpointMapping {
     /// The gRPC port of each broker is so far above the port that it has registered.
     pub(super) distance: i32,
     /// Clients cannot reach these addresses. The name servers know others.
@@ -25,12 +25,12 @@ pub(super) struct Way {
 
 /// The queues of a topic on all masters, in an order that does not change.
 pub(super) async fn queues(
-    broker: &State,
-    way: Way,
+    broker: &BrokerState,
+    way: EndpointMapping,
     topic: &str,
 ) -> Result<Vec<MessageQueue>, Status> {
     let known = broker.metadata.topics.get(topic);
-    let route = broker.routes.of(topic).await;
+    let route = broker.routes.topic_route(topic).await;
     let route = match (route, &known) {
         (Some(route), _) => route,
         (None, Some(known)) => Arc::new(own_route(broker, known)),
@@ -50,7 +50,7 @@ pub(super) async fn queues(
         None => Some("MIXED"),
     };
     let outside = match way.is_outside {
-        true => Some(broker.routes.outside().await),
+        true => Some(broker.routes.external_addresses().await),
         false => None,
     };
     let reached = |address: &str| {
@@ -60,7 +60,12 @@ pub(super) async fn queues(
             None => endpoints(&inside),
         }
     };
-    let queues = of_route(&route, topic, reached, &messages::accepted(attribute));
+    let queues = of_route(
+        &route,
+        topic,
+        reached,
+        &messages::accepted_message_types(attribute),
+    );
     match queues.is_empty() && way.is_outside {
         false => Ok(queues),
         true => Err(Status::new(
@@ -71,7 +76,7 @@ pub(super) async fn queues(
 }
 
 /// Without name servers there is only this broker.
-fn own_route(broker: &State, topic: &Topic) -> TopicRouteData {
+fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     let name = broker.node.name().to_owned();
     TopicRouteData {
         broker_datas: vec![BrokerData {

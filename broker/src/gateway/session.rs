@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::channel::mpsc::Sender;
 use grpc::message::{Status, TelemetryCommand, client_type};
-use grpc::{Caller, Failure, code};
+use grpc::{CallContext, GrpcError, code};
 use parking_lot::Mutex;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
@@ -19,16 +19,16 @@ use protocol::{
     LanguageCode, RemotingCommand, VERSION, request_code, response_code, version_number,
 };
 use remoting::InvokeError;
+use remoting::in_process::InProcessClient;
 use remoting::signature::ACCESS_KEY;
-use remoting::within::Within;
 
 use super::messages;
-use crate::State;
-use crate::leases::QueueId;
-use crate::leases::queue::BatchId;
-use crate::leases::record::Writer;
-use crate::messaging::{leases, turn};
-use crate::processor::FrontDoor;
+use crate::BrokerState;
+use crate::leases::PopQueueId;
+use crate::leases::queue::PopBatchId;
+use crate::leases::record::LeaseRecordWriter;
+use crate::messaging::{group_commit, leases};
+use crate::processor::RequestDispatcher;
 
 /// How long a push consumer has a message before its lease is renewed, in ms.
 pub(super) const LEASE_MS: i64 = 60_000;
@@ -37,25 +37,25 @@ const RENEW_BEFORE_MS: i64 = 30_000;
 /// After this time the message goes to another consumer, even if the client still handles it.
 const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
 /// The messages of a client that has gone are free after this time.
-pub(super) const GONE_MS: i64 = 1_000;
+pub(super) const DISCONNECTED_LEASE_MS: i64 = 1_000;
 /// Limit for a heartbeat.
-const PATIENCE: Duration = Duration::from_secs(5);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where commands for a client go.
-pub(super) type Commands = Sender<Result<TelemetryCommand, Failure>>;
+pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
 /// Receives what the broker asks the client.
 #[derive(Default)]
-struct Inbox(Mutex<Option<Commands>>);
+struct TelemetryInbox(Mutex<Option<TelemetrySender>>);
 
-impl Inbox {
+impl TelemetryInbox {
     fn asked(&self, request: &RemotingCommand) -> Option<RemotingCommand> {
         if request.code != request_code::CHECK_TRANSACTION_STATE {
             let remark = "clients that speak gRPC do not report this";
             let answer = RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, remark);
             return Some(answer.reply_to(request));
         }
-        if let Some(question) = messages::question(request)
+        if let Some(question) = messages::transaction_check_command(request)
             && let Some(commands) = &mut *self.0.lock()
         {
             // If the client has gone or is busy, the broker asks again in the next round.
@@ -67,7 +67,7 @@ impl Inbox {
 
 /// What a client does, as it has told or shown.
 #[derive(Default)]
-struct Profile {
+struct ClientProfile {
     group: String,
     is_push: bool,
     /// Type and text of the filter for each topic.
@@ -76,33 +76,38 @@ struct Profile {
 }
 
 /// Messages that a push consumer handles.
-struct Held {
+struct HeldBatch {
     group: Box<str>,
     topic: Box<str>,
-    queue: QueueId,
-    batch: BatchId,
+    queue: PopQueueId,
+    batch: PopBatchId,
     until: i64,
 }
 
-pub(super) struct Session {
+pub(super) struct GrpcSession {
     client_id: String,
     /// Its account, or empty.
     user: String,
     language: LanguageCode,
     version: i32,
-    connection: Within<FrontDoor>,
-    inbox: Arc<Inbox>,
-    profile: Mutex<Profile>,
-    held: Mutex<Vec<Held>>,
+    connection: InProcessClient<RequestDispatcher>,
+    inbox: Arc<TelemetryInbox>,
+    profile: Mutex<ClientProfile>,
+    held: Mutex<Vec<HeldBatch>>,
 }
 
-impl Session {
-    pub(super) fn open(door: &Arc<FrontDoor>, from: &Caller, local: SocketAddr) -> Self {
-        let inbox = Arc::new(Inbox::default());
+impl GrpcSession {
+    pub(super) fn open(
+        door: &Arc<RequestDispatcher>,
+        from: &CallContext,
+        local: SocketAddr,
+    ) -> Self {
+        let inbox = Arc::new(TelemetryInbox::default());
         let asked = Arc::clone(&inbox);
-        let connection = Within::connect(Arc::clone(door), from.peer, local, move |request| {
-            asked.asked(request)
-        });
+        let connection =
+            InProcessClient::connect(Arc::clone(door), from.peer, local, move |request| {
+                asked.asked(request)
+            });
         Self {
             client_id: from.client_id.clone(),
             user: from.signed.access_key.clone(),
@@ -120,13 +125,13 @@ impl Session {
     }
 
     /// Whether this is the session of the client that sends this request.
-    pub(super) fn belongs_to(&self, from: &Caller) -> bool {
+    pub(super) fn belongs_to(&self, from: &CallContext) -> bool {
         self.is_open() && self.user == from.signed.access_key
     }
 
     /// Closes the session if the client has not been heard for long. Returns whether it is still open.
-    pub(super) fn tend(&self) -> bool {
-        self.connection.tend()
+    pub(super) fn check_idle(&self) -> bool {
+        self.connection.check_liveness()
     }
 
     pub(super) fn close(&self) {
@@ -135,12 +140,12 @@ impl Session {
     }
 
     /// From now on, commands go to this stream.
-    pub(super) fn attach(&self, commands: Commands) {
+    pub(super) fn attach(&self, commands: TelemetrySender) {
         *self.inbox.0.lock() = Some(commands);
     }
 
     /// The stream has ended.
-    pub(super) fn detach(&self, commands: &Commands) {
+    pub(super) fn detach(&self, commands: &TelemetrySender) {
         let mut current = self.inbox.0.lock();
         if current
             .as_ref()
@@ -151,7 +156,7 @@ impl Session {
     }
 
     /// Sends a request to the broker. An answer with an error code is an error.
-    pub(super) async fn ask(
+    pub(super) async fn invoke(
         &self,
         command: RemotingCommand,
         patience: Duration,
@@ -164,9 +169,9 @@ impl Session {
             command = command.with_ext(ACCESS_KEY, &*self.user);
         }
         let answer = async {
-            let asked = self.connection.ask(command)?;
-            turn::finish().await;
-            asked.answer(patience).await
+            let asked = self.connection.send_request(command)?;
+            group_commit::finish().await;
+            asked.response(patience).await
         };
         match answer.await {
             Ok(answer) if answer.is_success() => Ok(answer),
@@ -180,13 +185,13 @@ impl Session {
     }
 
     /// Notes that the client sends to a topic. Returns whether that is new.
-    pub(super) fn publishes(&self, topic: &str) -> bool {
+    pub(super) fn add_publication(&self, topic: &str) -> bool {
         let mut profile = self.profile.lock();
         !profile.publishes.contains(topic) && profile.publishes.insert(topic.to_owned())
     }
 
     /// Notes that the client consumes a topic. Returns whether that is new.
-    pub(super) fn consumes(
+    pub(super) fn add_subscription(
         &self,
         group: &str,
         topic: &str,
@@ -209,7 +214,7 @@ impl Session {
     }
 
     /// Notes that the client belongs to a group, before it consumes anything.
-    pub(super) fn joins(&self, group: &str, kind: i32) {
+    pub(super) fn join_group(&self, group: &str, kind: i32) {
         let mut profile = self.profile.lock();
         group.clone_into(&mut profile.group);
         profile.is_push = kind == client_type::PUSH_CONSUMER;
@@ -227,7 +232,7 @@ impl Session {
             version: self.version,
             ..RemotingCommand::request(request_code::HEART_BEAT).json_body(&data)
         };
-        self.ask(heartbeat, PATIENCE).await.map(|_| ())
+        self.invoke(heartbeat, HEARTBEAT_TIMEOUT).await.map(|_| ())
     }
 
     fn registration(&self) -> HeartbeatData {
@@ -259,8 +264,14 @@ impl Session {
     }
 
     /// Notes that a push consumer got messages. Their lease is renewed until they are acknowledged.
-    pub(super) fn holds(&self, group: &str, topic: &str, queue: QueueId, batch: BatchId) {
-        self.held.lock().push(Held {
+    pub(super) fn track_leases(
+        &self,
+        group: &str,
+        topic: &str,
+        queue: PopQueueId,
+        batch: PopBatchId,
+    ) {
+        self.held.lock().push(HeldBatch {
             group: group.into(),
             topic: topic.into(),
             queue,
@@ -270,10 +281,10 @@ impl Session {
     }
 
     /// Renews the leases of messages that the client still handles. If it has gone, they end soon.
-    pub(super) fn renew(&self, broker: &State) {
+    pub(super) fn renew(&self, broker: &BrokerState) {
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
-        let mut writer = Writer::default();
+        let mut writer = LeaseRecordWriter::default();
         self.held.lock().retain_mut(|held| {
             if is_open && held.until > now + RENEW_BEFORE_MS {
                 return true;
@@ -281,7 +292,11 @@ impl Session {
             if is_open && now - held.batch.pop_time > RENEWED_FOR_MS {
                 return false;
             }
-            let time = if is_open { LEASE_MS } else { GONE_MS };
+            let time = if is_open {
+                LEASE_MS
+            } else {
+                DISCONNECTED_LEASE_MS
+            };
             held.until = now + time;
             let place = (held.queue, held.batch);
             leases::renew(broker, &held.group, &held.topic, place, time, &mut writer) && is_open

@@ -12,16 +12,16 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use remoting::listen::canonical;
-use remoting::tls::Stream;
+use remoting::tls::MaybeTlsStream;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::protocol::{HEADER_BYTES, ReportReader, Start, encode_header};
-use super::replicas::{Replica, SyncRule};
-use super::{Node, TICK};
+use super::protocol::{HEADER_BYTES, HaStreamStart, OffsetReportReader, encode_header};
+use super::replicas::{InSyncPolicy, SlaveReplica};
+use super::{HaContext, TICK};
 use crate::config::BrokerConfig;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 
 /// Limit of slaves; further connections are closed at once.
 const MAX_SLAVES: usize = 64;
@@ -37,12 +37,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Limits reads from disk for all slaves together (leaky bucket).
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct DiskReadLimiter {
     /// When the rate allows the next read.
     paid: Option<Instant>,
 }
 
-impl Budget {
+impl DiskReadLimiter {
     /// Counts this many bytes. Returns the time until which the caller must pause, if it must.
     fn take(&mut self, bytes: u64, rate: u64, now: Instant) -> Option<Instant> {
         if rate == 0 {
@@ -68,7 +68,7 @@ fn catch_up_rate(config: &BrokerConfig, behind: u64, growth: u64) -> u64 {
 }
 
 /// Accepts slaves until the broker stops.
-pub(super) async fn accept(node: &Node, listener: TcpListener) {
+pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
     let mut slaves = tokio::task::JoinSet::new();
     loop {
         tokio::select! {
@@ -90,8 +90,8 @@ pub(super) async fn accept(node: &Node, listener: TcpListener) {
 
 /// In regular intervals: answers sends that waited too long for slaves, checks which slaves are still in sync, and
 /// measures the growth of the log.
-pub(super) async fn keep_time(node: &Node) {
-    let Node { broker, ha, .. } = node;
+pub(super) async fn tick_loop(node: &HaContext) {
+    let HaContext { broker, ha, .. } = node;
     let (mut from, mut since) = (broker.store.written(), Instant::now());
     loop {
         let idle = broker.acks.waiting() == 0 && broker.replicas.list().is_empty();
@@ -105,42 +105,43 @@ pub(super) async fn keep_time(node: &Node) {
         if idle {
             continue;
         }
-        reported(node);
+        release_acks(node);
         let timeout =
             Duration::from_millis(u64::try_from(broker.node.config().slave_timeout).unwrap_or(0));
         if let Some(before) = std::time::Instant::now().checked_sub(timeout) {
             broker
                 .acks
-                .expire_replicated(before, broker.replicas.mark());
+                .expire_replicated(before, broker.replicas.replicated_position());
         }
     }
 }
 
 /// Releases the answers that a change can affect: a slave reported its position, connected or disconnected.
-fn reported(node: &Node) {
-    let Node { broker, ha, .. } = node;
-    let rule = SyncRule::new(&broker.node.config());
-    if broker.replicas.judge(broker.store.written(), &rule) {
-        broker
-            .acks
-            .release_replicated(&broker.store.watermarks(), broker.replicas.mark());
+fn release_acks(node: &HaContext) {
+    let HaContext { broker, ha, .. } = node;
+    let rule = InSyncPolicy::new(&broker.node.config());
+    if broker.replicas.evaluate(broker.store.written(), &rule) {
+        broker.acks.release_replicated(
+            &broker.store.watermarks(),
+            broker.replicas.replicated_position(),
+        );
     }
     ha.acked.notify_waiters();
 }
 
-async fn serve(node: &Node, stream: TcpStream, peer: SocketAddr) {
+async fn serve(node: &HaContext, stream: TcpStream, peer: SocketAddr) {
     let _ = stream.set_nodelay(true);
     // A slave begins with its report.
     let silence = milliseconds(node.broker.node.config().ha_housekeeping_interval);
-    let accepted = timeout(silence, node.broker.node.tls.accept_peer_or_tell(stream)).await;
+    let accepted = timeout(silence, node.broker.node.tls.accept_peer_or_log(stream)).await;
     let Ok(Ok(mut stream)) = accepted else {
         return;
     };
-    let mut slave = Slave::new(node, peer);
+    let mut slave = HaConnection::new(node, peer);
     let end = slave.run(&mut stream).await;
     if let Some(replica) = slave.replica.take() {
         node.broker.replicas.remove(&replica);
-        reported(node);
+        release_acks(node);
     }
     match end {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
@@ -149,33 +150,37 @@ async fn serve(node: &Node, stream: TcpStream, peer: SocketAddr) {
 }
 
 /// What a step of [`step`] did.
-enum Step {
+enum HaIoProgress {
     Heard(usize),
     Sent(usize),
 }
 
 /// Reads a report, or else writes what is unsent. Reports are few, so they never keep data back.
-async fn step(stream: &mut Stream, input: &mut [u8], unsent: &[u8]) -> io::Result<Step> {
+async fn step(
+    stream: &mut MaybeTlsStream,
+    input: &mut [u8],
+    unsent: &[u8],
+) -> io::Result<HaIoProgress> {
     std::future::poll_fn(|cx| {
         let mut read = ReadBuf::new(input);
         if let Poll::Ready(done) = Pin::new(&mut *stream).poll_read(cx, &mut read) {
-            return Poll::Ready(done.map(|()| Step::Heard(read.filled().len())));
+            return Poll::Ready(done.map(|()| HaIoProgress::Heard(read.filled().len())));
         }
         if unsent.is_empty() {
             return Poll::Pending;
         }
         let sent = ready!(Pin::new(&mut *stream).poll_write(cx, unsent))?;
-        Poll::Ready(Ok(Step::Sent(sent)))
+        Poll::Ready(Ok(HaIoProgress::Sent(sent)))
     })
     .await
 }
 
-struct Slave<'a> {
-    node: &'a Node,
+struct HaConnection<'a> {
+    node: &'a HaContext,
     peer: SocketAddr,
     /// Set after the slave's first report.
-    replica: Option<Arc<Replica>>,
-    reports: ReportReader,
+    replica: Option<Arc<SlaveReplica>>,
+    reports: OffsetReportReader,
     /// Position of the next chunk.
     next: u64,
     out: Vec<u8>,
@@ -189,14 +194,14 @@ struct Slave<'a> {
     metered: u64,
 }
 
-impl<'a> Slave<'a> {
-    fn new(node: &'a Node, peer: SocketAddr) -> Self {
+impl<'a> HaConnection<'a> {
+    fn new(node: &'a HaContext, peer: SocketAddr) -> Self {
         let now = Instant::now();
         Self {
             node,
             peer,
             replica: None,
-            reports: ReportReader::default(),
+            reports: OffsetReportReader::default(),
             next: 0,
             out: Vec::new(),
             sent: 0,
@@ -208,7 +213,7 @@ impl<'a> Slave<'a> {
         }
     }
 
-    async fn run(&mut self, stream: &mut Stream) -> Result<(), String> {
+    async fn run(&mut self, stream: &mut MaybeTlsStream) -> Result<(), String> {
         let mut input = [0; 1024];
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -226,9 +231,9 @@ impl<'a> Slave<'a> {
             let moved = self.node.ha.wake.moved_unless(|| store.written() > next);
             tokio::select! {
                 done = step(stream, &mut input, &self.out[self.sent..]) => match done {
-                    Ok(Step::Heard(0)) => return Ok(()),
-                    Ok(Step::Heard(n)) => self.heard(&input[..n])?,
-                    Ok(Step::Sent(n)) => {
+                    Ok(HaIoProgress::Heard(0)) => return Ok(()),
+                    Ok(HaIoProgress::Heard(n)) => self.handle_reports(&input[..n])?,
+                    Ok(HaIoProgress::Sent(n)) => {
                         self.sent += n;
                         self.wrote_at = Instant::now();
                     }
@@ -248,7 +253,7 @@ impl<'a> Slave<'a> {
     }
 
     /// Handles reports of the slave. The first one says where the stream begins; each says how much the slave has.
-    fn heard(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (mut first, mut last) = (None, None);
         self.reports.feed(bytes, |report| {
             first.get_or_insert(report);
@@ -264,10 +269,10 @@ impl<'a> Slave<'a> {
         let replica = match &self.replica {
             Some(replica) => replica,
             None => {
-                self.next = self.begin(Start::from_report(first), written)?;
+                self.next = self.begin(HaStreamStart::from_report(first), written)?;
                 // A stock slave with an empty log has nothing, wherever its stream begins.
                 let has = u64::try_from(first).unwrap_or(!first as u64);
-                let replica = Arc::new(Replica::new(self.peer, has, now_ms));
+                let replica = Arc::new(SlaveReplica::new(self.peer, has, now_ms));
                 replica.sent.store(self.next, Ordering::Relaxed);
                 self.node.broker.replicas.add(Arc::clone(&replica));
                 tracing::info!(peer = %self.peer, from = self.next, end = written, "a slave follows");
@@ -283,17 +288,19 @@ impl<'a> Slave<'a> {
             replica.acked.store(acked, Ordering::Release);
         }
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
-        reported(self.node);
+        release_acks(self.node);
         Ok(())
     }
 
     /// The position at which the stream for this slave begins.
-    fn begin(&self, start: Start, written: u64) -> Result<u64, String> {
+    fn begin(&self, start: HaStreamStart, written: u64) -> Result<u64, String> {
         let store = &self.node.broker.store;
-        let role = self.node.broker.node.role.now().role;
+        let role = self.node.broker.node.role.current().role;
         let serves = match start {
-            Start::Exactly(_) => role != Role::Undecided || self.node.broker.node.may_be_followed(),
-            Start::LastFile | Start::At(_) => role == Role::Master,
+            HaStreamStart::Exactly(_) => {
+                role != ReplicaRole::Undecided || self.node.broker.node.accepts_slaves()
+            }
+            HaStreamStart::LastFile | HaStreamStart::At(_) => role == ReplicaRole::Master,
         };
         if !serves {
             return Err(format!(
@@ -302,13 +309,13 @@ impl<'a> Slave<'a> {
         }
         let oldest = store.min_phy_offset();
         match start {
-            Start::LastFile => Ok((written - written % store.segment_size()).max(oldest)),
-            Start::At(position) | Start::Exactly(position)
+            HaStreamStart::LastFile => Ok((written - written % store.segment_size()).max(oldest)),
+            HaStreamStart::At(position) | HaStreamStart::Exactly(position)
                 if (oldest..=written).contains(&position) =>
             {
                 Ok(position)
             }
-            Start::At(position) | Start::Exactly(position) => Err(format!(
+            HaStreamStart::At(position) | HaStreamStart::Exactly(position) => Err(format!(
                 "the slave asks for position {position}, but this log has {oldest} to {written}"
             )),
         }
@@ -397,7 +404,7 @@ fn milliseconds(value: i32) -> Duration {
 
 /// Appends chunks of at most `batch` bytes from `next` on, up to about `limit` bytes. Returns the position behind them.
 fn chunks(
-    store: &store::Store,
+    store: &store::MessageStore,
     mut next: u64,
     batch: usize,
     limit: usize,
@@ -423,7 +430,7 @@ mod tests {
     #[test]
     fn reading_from_disk_keeps_to_the_rate_over_all_slaves() {
         let now = Instant::now();
-        let mut budget = Budget::default();
+        let mut budget = DiskReadLimiter::default();
         assert_eq!(budget.take(1 << 30, 0, now), None, "no bound");
         assert_eq!(budget.take(1_000, 100_000, now), None, "a burst");
         let until = budget.take(9_000, 100_000, now).unwrap();

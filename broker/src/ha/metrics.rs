@@ -3,40 +3,41 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use remoting::metrics::{Labels, Page};
+use remoting::metrics::{MetricLabels, MetricsPage};
 
-use super::SyncRule;
-use crate::State;
-use crate::replicas::Replica;
-use crate::role::Role;
+use super::InSyncPolicy;
+use crate::BrokerState;
+use crate::replicas::SlaveReplica;
+use crate::role::ReplicaRole;
 
 /// Writes the replication metrics of a master or a slave.
-pub(crate) fn write_metrics(page: &mut Page, broker: &State) {
-    match broker.node.role.now().role {
-        Role::Slave => write_link(page, broker),
+pub(crate) fn write_metrics(page: &mut MetricsPage, broker: &BrokerState) {
+    match broker.node.role.current().role {
+        ReplicaRole::Slave => write_link(page, broker),
         _ => write_replicas(page, broker),
     }
 }
 
-fn write_replicas(page: &mut Page, broker: &State) {
+fn write_replicas(page: &mut MetricsPage, broker: &BrokerState) {
     page.flag(
         "rocketmq_ha_unsettled",
         "1 while a master waits for slaves that may have messages which it lost",
-        broker.node.unsettled().is_some(),
+        broker.node.catch_up_reason().is_some(),
     );
     let replicas = broker.replicas.list();
     let written = broker.store.written();
-    let max_gap = SyncRule::new(&broker.node.config()).max_gap;
+    let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
     page.gauge("rocketmq_ha_slaves", "connected slaves", replicas.len());
     page.gauge(
         "rocketmq_ha_replicated_position",
         "position up to which enough slaves have the log",
-        broker.replicas.mark(),
+        broker.replicas.replicated_position(),
     );
     let lag = |acked: u64| written.saturating_sub(acked);
-    let of_each = |figure: &dyn Fn(&Replica) -> u64| -> Vec<(Labels, u64)> {
-        let row =
-            |replica: &Arc<Replica>| (vec![("slave", replica.peer.to_string())], figure(replica));
+    let of_each = |figure: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
+        let row = |replica: &Arc<SlaveReplica>| {
+            (vec![("slave", replica.peer.to_string())], figure(replica))
+        };
         replicas.iter().map(row).collect()
     };
     page.gauges(
@@ -56,8 +57,8 @@ fn write_replicas(page: &mut Page, broker: &State) {
     );
 }
 
-fn write_link(page: &mut Page, broker: &State) {
-    let link = broker.link.now();
+fn write_link(page: &mut MetricsPage, broker: &BrokerState) {
+    let link = broker.link.status();
     page.flag(
         "rocketmq_ha_connected",
         "1 while the slave follows its master",
@@ -67,7 +68,9 @@ fn write_link(page: &mut Page, broker: &State) {
     page.gauges(
         "rocketmq_ha_lag_bytes",
         "bytes of the master's log that this slave does not have yet",
-        lag.map(|lag| (Labels::new(), lag)).into_iter().collect(),
+        lag.map(|lag| (MetricLabels::new(), lag))
+            .into_iter()
+            .collect(),
     );
     for (name, help, figure) in [
         (

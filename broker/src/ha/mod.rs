@@ -3,7 +3,7 @@
 //! * [`protocol`]: Apache's HA stream, without I/O.
 //! * `master`: sends the log to slaves. [`crate::replicas`] notes what each slave has and decides what counts as
 //!   replicated.
-//! * `slave`: copies the log of a master. [`crate::link`] is the state that other parts may read.
+//! * `slave`: copies the log of a master. [`crate::ha_client`] is the state that other parts may read.
 //! * `peer`, `history`: requests between our own brokers before a stream begins, and the search for the position at
 //!   which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
@@ -12,12 +12,12 @@
 //! All of it runs on one thread with its own runtime, so that slow disks and busy connections never delay it. The
 //! thread is woken when the log grows, but only if it waits for that, and not for each message.
 
-mod history;
+mod catch_up;
+mod divergence;
 mod master;
 mod metrics;
 pub(crate) mod peer;
 pub mod protocol;
-mod settle;
 mod slave;
 
 use std::io;
@@ -29,8 +29,8 @@ use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
 use parking_lot::Mutex;
-use remoting::{RemotingClient, Resolver};
-use store::Store;
+use remoting::{HostResolver, RemotingClient};
+use store::MessageStore;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -38,21 +38,21 @@ use tokio_util::sync::CancellationToken;
 pub use self::protocol::MAX_CHUNK;
 
 pub(crate) use self::metrics::write_metrics;
-use crate::State;
-use crate::config::{BrokerConfig, Settings};
-use crate::replicas::{self, SyncRule};
-use crate::role::{Role, RoleNow};
+use crate::BrokerState;
+use crate::config::{BrokerConfig, BrokerSettings};
+use crate::replicas::{self, InSyncPolicy};
+use crate::role::{ReplicaRole, RoleState};
 
 /// Interval of everything that depends on time: heartbeats, silent connections, sends that waited too long.
 const TICK: Duration = Duration::from_millis(100);
 
 /// State that the replication tasks share with the broker that started them.
 #[derive(Default)]
-pub struct Ha {
-    wake: Wake,
+pub struct HaService {
+    wake: LogGrowthNotifier,
     acked: Notify,
     /// Limit of reads from disk for slaves that are far behind.
-    budget: Mutex<master::Budget>,
+    budget: Mutex<master::DiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
     growth: AtomicU64,
     stop: CancellationToken,
@@ -61,20 +61,20 @@ pub struct Ha {
 
 /// Wakes replication when the log has grown, if a task waits for that.
 #[derive(Default)]
-struct Wake {
+struct LogGrowthNotifier {
     parked: AtomicUsize,
     moved: Notify,
 }
 
-struct Parked<'a>(&'a AtomicUsize);
+struct ParkedTaskGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Parked<'_> {
+impl Drop for ParkedTaskGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Wake {
+impl LogGrowthNotifier {
     fn raise(&self) {
         // Pairs with the fence below: either the waiting task sees the new watermark, or this thread sees the waiting
         // task.
@@ -89,7 +89,7 @@ impl Wake {
         let mut moved = pin!(self.moved.notified());
         moved.as_mut().enable();
         self.parked.fetch_add(1, Ordering::Relaxed);
-        let _parked = Parked(&self.parked);
+        let _parked = ParkedTaskGuard(&self.parked);
         fence(Ordering::SeqCst);
         if !ready() {
             moved.await;
@@ -97,22 +97,23 @@ impl Wake {
     }
 }
 
-impl Ha {
+impl HaService {
     /// Called when a watermark of the store has moved.
     pub(crate) fn log_moved(&self) {
         self.wake.raise();
     }
 
     /// Waits until every connected slave has the whole log, for at most `limit`.
-    pub(crate) async fn drained(&self, broker: &State, limit: Duration) {
-        if broker.node.role.now().role != Role::Master {
+    pub(crate) async fn drained(&self, broker: &BrokerState, limit: Duration) {
+        if broker.node.role.current().role != ReplicaRole::Master {
             return;
         }
         let all = async {
             loop {
                 let acked = self.acked.notified();
                 let end = broker.store.written();
-                let behind = |r: &Arc<replicas::Replica>| r.acked.load(Ordering::Acquire) < end;
+                let behind =
+                    |r: &Arc<replicas::SlaveReplica>| r.acked.load(Ordering::Acquire) < end;
                 if !broker.replicas.list().iter().any(behind) {
                     return;
                 }
@@ -134,21 +135,21 @@ impl Ha {
 }
 
 /// Why this broker is not ready, as far as replication is concerned.
-pub fn ready(broker: &State) -> Result<(), String> {
-    if broker.node.role.now().role == Role::Slave {
+pub fn ready(broker: &BrokerState) -> Result<(), String> {
+    if broker.node.role.current().role == ReplicaRole::Slave {
         let limit = broker.node.config().ha_ready_max_lag_bytes;
         let limit = u64::try_from(limit).unwrap_or(0);
         return broker.link.ready(broker.store.written(), limit);
     }
-    broker.node.unsettled().map_or(Ok(()), Err)
+    broker.node.catch_up_reason().map_or(Ok(()), Err)
 }
 
 /// The answer to GET_BROKER_HA_STATUS (907).
-pub(crate) fn status(broker: &State) -> HARuntimeInfo {
+pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let end = broker.store.confirm_offset();
-    if broker.node.role.now().role == Role::Slave {
-        let link = broker.link.now();
+    if broker.node.role.current().role == ReplicaRole::Slave {
+        let link = broker.link.status();
         return HARuntimeInfo {
             ha_client_runtime_info: HAClientRuntimeInfo {
                 last_read_timestamp: link.last_read_ms,
@@ -162,7 +163,7 @@ pub(crate) fn status(broker: &State) -> HARuntimeInfo {
             ..HARuntimeInfo::default()
         };
     }
-    let max_gap = SyncRule::new(&broker.node.config()).max_gap;
+    let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
     let written = broker.store.written();
     let ha_connection_info: Vec<_> = broker
         .replicas
@@ -192,29 +193,29 @@ pub(crate) fn status(broker: &State) -> HARuntimeInfo {
 
 /// The role with which a broker starts. A master that may have lost messages is `Undecided` until it has asked its
 /// slaves.
-pub(crate) fn first_role(config: &BrokerConfig, store: &Store) -> RoleNow {
-    let role = RoleNow::configured(config);
-    if !settle::is_needed(config, &role) {
+pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
+    let role = RoleState::configured(config);
+    if !catch_up::is_needed(config, &role) {
         return role;
     }
-    settle::note(config, store);
-    RoleNow {
-        role: Role::Undecided,
+    catch_up::write_marker(config, store);
+    RoleState {
+        role: ReplicaRole::Undecided,
         broker_id: -1,
         ..role
     }
 }
 
 /// The replication port. It is bound before the store is opened.
-pub(crate) struct Listener {
+pub(crate) struct HaListener {
     listener: Option<std::net::TcpListener>,
     port: u16,
 }
 
-impl Listener {
+impl HaListener {
     /// Uses `haListenPort`, or else the port above the main port, as upstream does.
     pub(crate) fn bind(
-        settings: &Settings,
+        settings: &BrokerSettings,
         main_port: u16,
     ) -> Result<Self, (SocketAddr, io::Error)> {
         let config = &settings.raw;
@@ -245,26 +246,30 @@ impl Listener {
 
 /// State that the replication tasks share.
 #[derive(Clone)]
-struct Node {
-    broker: Arc<State>,
-    ha: Arc<Ha>,
+struct HaContext {
+    broker: Arc<BrokerState>,
+    ha: Arc<HaService>,
     client: RemotingClient,
-    resolver: Resolver,
+    resolver: HostResolver,
 }
 
-/// Starts the replication thread; [`Ha::stop`] ends it.
-pub(crate) fn start(broker: &Arc<State>, ha: &Arc<Ha>, listener: Listener) -> io::Result<()> {
+/// Starts the replication thread; [`HaService::stop`] ends it.
+pub(crate) fn start(
+    broker: &Arc<BrokerState>,
+    ha: &Arc<HaService>,
+    listener: HaListener,
+) -> io::Result<()> {
     let Some(listener) = listener.listener else {
         return Ok(());
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let node = Node {
+    let node = HaContext {
         broker: Arc::clone(broker),
         ha: Arc::clone(ha),
         client: broker.node.client(),
-        resolver: Resolver::from_env(),
+        resolver: HostResolver::from_env(),
     };
     let listener = {
         let _inside = runtime.enter();
@@ -275,8 +280,8 @@ pub(crate) fn start(broker: &Arc<State>, ha: &Arc<Ha>, listener: Listener) -> io
         let parts = async {
             tokio::join!(
                 master::accept(&node, listener),
-                master::keep_time(&node),
-                settle::run(&node),
+                master::tick_loop(&node),
+                catch_up::run(&node),
                 slave::run(&node),
             );
         };
@@ -297,6 +302,6 @@ pub(crate) fn start(broker: &Arc<State>, ha: &Arc<Ha>, listener: Listener) -> io
 }
 /// Whether this address belongs to one of our brokers that does not know yet whether it may serve.
 pub(crate) async fn is_undecided(client: &RemotingClient, address: &str) -> bool {
-    let info = peer::ask_info(client, address).await;
+    let info = peer::fetch_peer_info(client, address).await;
     info.is_ok_and(|info| info.is_some_and(|info| info.is_undecided()))
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
 use serde::{Deserialize, Serialize};
-use store::Store;
+use store::MessageStore;
 
-use crate::State;
-use crate::role::{MasterAddress, Role};
+use crate::BrokerState;
+use crate::role::{MasterAddress, ReplicaRole};
 
 /// Asks a broker for its identity and the range of its log.
 pub(crate) const HA_PEER_INFO: i32 = 21_001;
@@ -28,7 +28,7 @@ pub(super) const MAX_RANGES: usize = 64;
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Limit of the wait for a slave that acts for its master: one attempt to send a message takes at most 3 s.
-const END_ACTING_PATIENCE: Duration = Duration::from_secs(4);
+const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fields of EXCHANGE_BROKER_HA_INFO.
 const MASTER_HA_ADDRESS: &str = "masterHaAddress";
@@ -38,7 +38,7 @@ const MASTER_ADDRESS: &str = "masterAddress";
 /// A broker's answer to HA_PEER_INFO.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct PeerInfo {
+pub(super) struct HaPeerInfo {
     pub(super) features: u64,
     pub(super) cluster_name: String,
     pub(super) broker_name: String,
@@ -55,9 +55,9 @@ pub(super) struct PeerInfo {
     pub(super) confirmed: u64,
 }
 
-impl PeerInfo {
-    fn of(broker: &State) -> Self {
-        let role = broker.node.role.now();
+impl HaPeerInfo {
+    fn of(broker: &BrokerState) -> Self {
+        let role = broker.node.role.current();
         let store = &broker.store;
         // The end is read before the beginning. Otherwise a deletion in between could make the log look longer than it
         // is.
@@ -68,10 +68,10 @@ impl PeerInfo {
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
             role: match role.role {
-                Role::Master => "MASTER",
-                Role::Slave => "SLAVE",
-                Role::Undecided if broker.node.may_be_followed() => "MASTER",
-                Role::Undecided => "UNDECIDED",
+                ReplicaRole::Master => "MASTER",
+                ReplicaRole::Slave => "SLAVE",
+                ReplicaRole::Undecided if broker.node.accepts_slaves() => "MASTER",
+                ReplicaRole::Undecided => "UNDECIDED",
             }
             .to_owned(),
             address: broker.node.address().to_owned(),
@@ -98,13 +98,13 @@ impl PeerInfo {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Ranges {
+struct ChecksumRequest {
     ranges: Vec<(u64, u64)>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Checksums {
+struct ChecksumResponse {
     /// `null` for a range that is not in the log.
     checksums: Vec<Option<u32>>,
 }
@@ -114,16 +114,19 @@ const CALLER: &str = "caller";
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
 
 /// Serves HA_PEER_INFO.
-pub(crate) fn get_peer_info(broker: &Arc<State>, request: &RemotingCommand) -> RemotingCommand {
+pub(crate) fn get_peer_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RemotingCommand {
     if let (Some(caller), Some(inner)) = (request.ext(CALLER), request.ext(CALLER_FOR_BROKERS)) {
-        broker.replicas.called(caller, inner);
+        broker.replicas.record_slave_address(caller, inner);
     }
-    RemotingCommand::response(response_code::SUCCESS).json_body(&PeerInfo::of(broker))
+    RemotingCommand::response(response_code::SUCCESS).json_body(&HaPeerInfo::of(broker))
 }
 
 /// Serves HA_FOLLOW. A slave that already follows a master stays with it.
-pub(crate) fn follow(broker: &Arc<State>, request: &RemotingCommand) -> RemotingCommand {
-    let master: PeerInfo = match serde_json::from_slice(&request.body) {
+pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
+    let master: HaPeerInfo = match serde_json::from_slice(&request.body) {
         Ok(master) => master,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -132,9 +135,9 @@ pub(crate) fn follow(broker: &Arc<State>, request: &RemotingCommand) -> Remoting
     let own = &broker.node.settings.raw;
     let same_group =
         master.broker_name == own.broker_name && master.cluster_name == own.broker_cluster_name;
-    if same_group && !broker.link.now().connected {
+    if same_group && !broker.link.status().connected {
         broker.node.role.update(|now| {
-            if now.role == Role::Slave {
+            if now.role == ReplicaRole::Slave {
                 now.master = MasterAddress {
                     address: Some(master.address),
                     ha_address: Some(master.ha_address),
@@ -146,15 +149,15 @@ pub(crate) fn follow(broker: &Arc<State>, request: &RemotingCommand) -> Remoting
 }
 
 /// Tells a slave that this broker is its master.
-pub(super) async fn tell_to_follow(client: &RemotingClient, broker: &State, slave: &str) {
-    let request = RemotingCommand::request(HA_FOLLOW).json_body(&PeerInfo::of(broker));
+pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState, slave: &str) {
+    let request = RemotingCommand::request(HA_FOLLOW).json_body(&HaPeerInfo::of(broker));
     // If the request gets lost, the slave finds the master through the name servers later.
     let _ = client.invoke(slave, request, TIMEOUT).await;
 }
 
 /// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its answer its progress
 /// does not change any more.
-pub(super) async fn end_acting(client: &RemotingClient, broker: &State, slave: &str) {
+pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
         .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
@@ -179,16 +182,19 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &State, slave: &
 
 /// Serves EXCHANGE_BROKER_HA_INFO (906). A returning master of 5.x sends it to each slave before it takes their offsets
 /// and registers; a starting slave of 5.x asks its master with it.
-pub(crate) fn exchange_ha_info(broker: &Arc<State>, request: &RemotingCommand) -> RemotingCommand {
+pub(crate) fn exchange_ha_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RemotingCommand {
     let done = RemotingCommand::response(response_code::SUCCESS);
     let role = broker.node.role.role();
     let master = request
         .ext(MASTER_HA_ADDRESS)
         .filter(|address| !address.is_empty());
     match (master, role) {
-        (Some(master), Role::Slave) => {
+        (Some(master), ReplicaRole::Slave) => {
             let now = broker.node.clock.monotonic();
-            if !broker.acting.end_for_master(now, END_ACTING_PATIENCE) {
+            if !broker.acting.end_for_master(now, END_ACTING_WAIT) {
                 return RemotingCommand::error(
                     response_code::SYSTEM_BUSY,
                     "this slave is still sending messages to another master",
@@ -197,13 +203,13 @@ pub(crate) fn exchange_ha_info(broker: &Arc<State>, request: &RemotingCommand) -
             // A stock master registers only when this slave copies its log. Its main address comes from the name
             // servers later, because the tables of a master that returns are old.
             broker.node.role.update(|now| {
-                if now.role == Role::Slave && now.master.address.is_none() {
+                if now.role == ReplicaRole::Slave && now.master.address.is_none() {
                     now.master.ha_address = Some(master.to_owned());
                 }
             });
             done
         }
-        (None, Role::Master) => done
+        (None, ReplicaRole::Master) => done
             .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
             .with_ext(
                 MASTER_FLUSH_OFFSET,
@@ -215,8 +221,11 @@ pub(crate) fn exchange_ha_info(broker: &Arc<State>, request: &RemotingCommand) -
 }
 
 /// Serves HA_CHECKSUMS. Reads the log, so it may block.
-pub(crate) fn get_checksums(broker: &Arc<State>, request: &RemotingCommand) -> RemotingCommand {
-    let asked: Ranges = match serde_json::from_slice(&request.body) {
+pub(crate) fn get_checksums(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> RemotingCommand {
+    let asked: ChecksumRequest = match serde_json::from_slice(&request.body) {
         Ok(asked) => asked,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -231,12 +240,12 @@ pub(crate) fn get_checksums(broker: &Arc<State>, request: &RemotingCommand) -> R
         .iter()
         .map(|(from, to)| checksum(&broker.store, *from, *to))
         .collect();
-    RemotingCommand::response(response_code::SUCCESS).json_body(&Checksums { checksums })
+    RemotingCommand::response(response_code::SUCCESS).json_body(&ChecksumResponse { checksums })
 }
 
 /// CRC-32 of `from..to` of the log; `None` if the log does not have all of it, or if the range is too long. Reads the
 /// log, so it may block.
-pub(super) fn checksum(store: &Store, mut from: u64, to: u64) -> Option<u32> {
+pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u32> {
     const PIECE: u64 = 256 << 10;
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written() {
         return None;
@@ -256,20 +265,20 @@ pub(super) fn checksum(store: &Store, mut from: u64, to: u64) -> Option<u32> {
 }
 
 /// Asks a broker for its identity; `None` if it is not one of ours.
-pub(super) async fn ask_info(
+pub(super) async fn fetch_peer_info(
     client: &RemotingClient,
     address: &str,
-) -> Result<Option<PeerInfo>, String> {
+) -> Result<Option<HaPeerInfo>, String> {
     ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
 /// Asks a master. The request contains this slave's addresses, so that a master that is not serving yet can find its
 /// slaves.
-pub(super) async fn ask_master(
+pub(super) async fn fetch_master_info(
     client: &RemotingClient,
-    own: &State,
+    own: &BrokerState,
     address: &str,
-) -> Result<Option<PeerInfo>, String> {
+) -> Result<Option<HaPeerInfo>, String> {
     let request = RemotingCommand::request(HA_PEER_INFO)
         .with_ext(CALLER, own.node.address())
         .with_ext(CALLER_FOR_BROKERS, own.node.address_for_brokers());
@@ -280,7 +289,7 @@ async fn ask(
     client: &RemotingClient,
     address: &str,
     request: RemotingCommand,
-) -> Result<Option<PeerInfo>, String> {
+) -> Result<Option<HaPeerInfo>, String> {
     let answer = client
         .invoke(address, request, TIMEOUT)
         .await
@@ -288,7 +297,7 @@ async fn ask(
     if answer.code != response_code::SUCCESS {
         return Ok(None);
     }
-    let info: PeerInfo = serde_json::from_slice(&answer.body)
+    let info: HaPeerInfo = serde_json::from_slice(&answer.body)
         .map_err(|e| format!("cannot read the answer of {address} to HA_PEER_INFO: {e}"))?;
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
@@ -296,10 +305,14 @@ async fn ask(
 /// The address at which this broker sends its requests to the master. Name servers return `brokerIP1`, which is for
 /// clients and may be unreachable from here. The replication address has the host of `brokerIP2`, which is for slaves,
 /// so the main port is first tried at that host.
-pub(crate) async fn main_address(client: &RemotingClient, broker: &State, told: &str) -> String {
+pub(crate) async fn main_address(
+    client: &RemotingClient,
+    broker: &BrokerState,
+    told: &str,
+) -> String {
     let own = &broker.node.settings.raw;
     let replication = match own.ha_master_address.as_str() {
-        "" => broker.node.role.now().master.ha_address.clone(),
+        "" => broker.node.role.current().master.ha_address.clone(),
         configured => Some(configured.to_owned()),
     };
     let inner = replication.and_then(|replication| at_host_of(&replication, told));
@@ -307,10 +320,10 @@ pub(crate) async fn main_address(client: &RemotingClient, broker: &State, told: 
         return told.to_owned();
     };
     // Behind a gateway, another broker may have this port.
-    let is_master = match ask_info(client, &inner).await {
+    let is_master = match fetch_peer_info(client, &inner).await {
         Ok(Some(info)) => info.address == told,
         Ok(None) => {
-            let name = ask_stock_config(client, &inner, "brokerName").await;
+            let name = fetch_upstream_config(client, &inner, "brokerName").await;
             name.is_ok_and(|name| name.as_ref() == Some(&own.broker_name))
         }
         Err(_) => false,
@@ -325,18 +338,18 @@ fn at_host_of(host: &str, port: &str) -> Option<String> {
 }
 
 /// Asks one of our brokers for checksums of its log.
-pub(super) async fn ask_checksums(
+pub(super) async fn fetch_checksums(
     client: &RemotingClient,
     address: &str,
     ranges: Vec<(u64, u64)>,
 ) -> Result<Vec<Option<u32>>, String> {
     let count = ranges.len();
-    let request = RemotingCommand::request(HA_CHECKSUMS).json_body(&Ranges { ranges });
+    let request = RemotingCommand::request(HA_CHECKSUMS).json_body(&ChecksumRequest { ranges });
     let answer = client
         .invoke(address, request, TIMEOUT)
         .await
         .map_err(|e| e.to_string())?;
-    let answer: Checksums = match answer.code {
+    let answer: ChecksumResponse = match answer.code {
         response_code::SUCCESS => {
             serde_json::from_slice(&answer.body).map_err(|e| e.to_string())?
         }
@@ -357,7 +370,7 @@ pub(super) async fn ask_checksums(
 
 /// Asks a stock master one of upstream's requests. If it is too busy to answer, the slave tries again later, because it
 /// cannot continue without the answer.
-async fn ask_stock(
+async fn invoke_upstream(
     client: &RemotingClient,
     address: &str,
     code: i32,
@@ -378,21 +391,21 @@ async fn ask_stock(
 }
 
 /// The size of a stock master's log files, if it reports it.
-pub(super) async fn ask_stock_segment_size(
+pub(super) async fn fetch_upstream_segment_size(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<u64>, String> {
-    let size = ask_stock_config(client, address, "mappedFileSizeCommitLog").await?;
+    let size = fetch_upstream_config(client, address, "mappedFileSizeCommitLog").await?;
     Ok(size.and_then(|size| size.parse().ok()))
 }
 
 /// One key of a stock broker's configuration (request 26), if it reports it.
-async fn ask_stock_config(
+async fn fetch_upstream_config(
     client: &RemotingClient,
     address: &str,
     key: &str,
 ) -> Result<Option<String>, String> {
-    let answer = ask_stock(client, address, request_code::GET_BROKER_CONFIG).await?;
+    let answer = invoke_upstream(client, address, request_code::GET_BROKER_CONFIG).await?;
     let text = String::from_utf8_lossy(&answer.body);
     let mut values = text
         .lines()
@@ -401,11 +414,11 @@ async fn ask_stock_config(
 }
 
 /// Beginning and end of a stock master's log (request 28), if it reports them.
-pub(super) async fn ask_stock_range(
+pub(super) async fn fetch_upstream_range(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<(u64, u64)>, String> {
-    let answer = ask_stock(client, address, request_code::GET_BROKER_RUNTIME_INFO).await?;
+    let answer = invoke_upstream(client, address, request_code::GET_BROKER_RUNTIME_INFO).await?;
     let table: protocol::body::KVTable =
         protocol::json::from_slice(&answer.body).map_err(|e| e.to_string())?;
     let figure = |key: &str| table.table.get(key)?.parse::<i64>().ok();

@@ -15,7 +15,7 @@ pub const MAX_CHUNK: u32 = crate::config::MAX_HA_CHUNK;
 
 /// Where a slave wants the stream to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum HaStreamStart {
     /// At the beginning of the master's last file: a stock slave with an empty log.
     LastFile,
     /// At the end of the slave's log.
@@ -24,7 +24,7 @@ pub enum Start {
     Exactly(u64),
 }
 
-impl Start {
+impl HaStreamStart {
     /// Decodes the first report of a connection.
     pub fn from_report(report: i64) -> Self {
         match u64::try_from(report) {
@@ -46,12 +46,12 @@ impl Start {
 
 /// Assembles reports from the bytes of the socket.
 #[derive(Debug, Default)]
-pub struct ReportReader {
+pub struct OffsetReportReader {
     partial: [u8; REPORT_BYTES],
     have: usize,
 }
 
-impl ReportReader {
+impl OffsetReportReader {
     /// Calls `take` with each complete report.
     pub fn feed(&mut self, mut input: &[u8], mut take: impl FnMut(i64)) {
         while !input.is_empty() {
@@ -78,14 +78,14 @@ pub fn encode_header(position: u64, size: u32) -> [u8; HEADER_BYTES] {
 /// The bytes do not follow the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a chunk of {size} bytes at {position} is invalid: this is not a replication stream")]
-pub struct Malformed {
+pub struct MalformedHaChunk {
     position: i64,
     size: i32,
 }
 
 /// A part of the master's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Piece<'a> {
+pub enum HaStreamEvent<'a> {
     /// No data; the master will continue at this position.
     Heartbeat(u64),
     /// A chunk of this size follows.
@@ -108,16 +108,19 @@ pub enum Piece<'a> {
 
 /// Reads a master's stream without waiting for whole chunks.
 #[derive(Debug, Default)]
-pub struct ChunkReader {
+pub struct HaChunkReader {
     header: [u8; HEADER_BYTES],
     have: usize,
     position: u64,
     left: u32,
 }
 
-impl ChunkReader {
+impl HaChunkReader {
     /// Takes the next part off `input`; `None` if it needs more bytes.
-    pub fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Piece<'a>>, Malformed> {
+    pub fn next<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<HaStreamEvent<'a>>, MalformedHaChunk> {
         if input.is_empty() {
             return Ok(None);
         }
@@ -128,7 +131,7 @@ impl ChunkReader {
             let position = self.position;
             self.position += n as u64;
             self.left -= n as u32;
-            return Ok(Some(Piece::Data {
+            return Ok(Some(HaStreamEvent::Data {
                 position,
                 bytes,
                 last: self.left == 0,
@@ -147,13 +150,13 @@ impl ChunkReader {
         let position = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
         let size = i32::from_be_bytes([i, j, k, l]);
         match (u64::try_from(position), u32::try_from(size)) {
-            (Ok(position), Ok(0)) => Ok(Some(Piece::Heartbeat(position))),
+            (Ok(position), Ok(0)) => Ok(Some(HaStreamEvent::Heartbeat(position))),
             (Ok(position), Ok(size)) if size <= MAX_CHUNK => {
                 self.position = position;
                 self.left = size;
-                Ok(Some(Piece::Begin { position, size }))
+                Ok(Some(HaStreamEvent::Begin { position, size }))
             }
-            _ => Err(Malformed { position, size }),
+            _ => Err(MalformedHaChunk { position, size }),
         }
     }
 }
@@ -164,16 +167,16 @@ mod tests {
 
     /// Reads a stream and joins the data of each chunk, however the bytes were split.
     fn read(parts: &[&[u8]]) -> Vec<(u64, Vec<u8>)> {
-        let mut reader = ChunkReader::default();
+        let mut reader = HaChunkReader::default();
         let mut chunks: Vec<(u64, Vec<u8>)> = Vec::new();
         for part in parts {
             let mut input = *part;
             while let Some(piece) = reader.next(&mut input).unwrap() {
                 match piece {
-                    Piece::Heartbeat(position) | Piece::Begin { position, .. } => {
+                    HaStreamEvent::Heartbeat(position) | HaStreamEvent::Begin { position, .. } => {
                         chunks.push((position, Vec::new()))
                     }
-                    Piece::Data {
+                    HaStreamEvent::Data {
                         position, bytes, ..
                     } => {
                         let (begin, data) = chunks.last_mut().unwrap();
@@ -215,7 +218,7 @@ mod tests {
         let whole: Vec<u8> = reports.iter().flat_map(|r| r.to_be_bytes()).collect();
         for first in 0..=whole.len() {
             for second in first..=whole.len() {
-                let (mut reader, mut seen) = (ReportReader::default(), Vec::new());
+                let (mut reader, mut seen) = (OffsetReportReader::default(), Vec::new());
                 for part in [&whole[..first], &whole[first..second], &whole[second..]] {
                     reader.feed(part, |report| seen.push(report));
                 }
@@ -229,22 +232,22 @@ mod tests {
         for (position, size) in [(-1i64, 5i32), (0, -1), (0, MAX_CHUNK as i32 + 1)] {
             let mut header = position.to_be_bytes().to_vec();
             header.extend_from_slice(&size.to_be_bytes());
-            let refused = ChunkReader::default().next(&mut &header[..]);
-            assert_eq!(refused, Err(Malformed { position, size }));
+            let refused = HaChunkReader::default().next(&mut &header[..]);
+            assert_eq!(refused, Err(MalformedHaChunk { position, size }));
         }
     }
 
     #[test]
     fn the_first_report_says_where_to_begin() {
         for start in [
-            Start::LastFile,
-            Start::At(1),
-            Start::At(1 << 40),
-            Start::Exactly(0),
-            Start::Exactly(1 << 40),
+            HaStreamStart::LastFile,
+            HaStreamStart::At(1),
+            HaStreamStart::At(1 << 40),
+            HaStreamStart::Exactly(0),
+            HaStreamStart::Exactly(1 << 40),
         ] {
             assert_eq!(
-                Start::from_report(i64::from_be_bytes(start.report())),
+                HaStreamStart::from_report(i64::from_be_bytes(start.report())),
                 start
             );
         }

@@ -5,18 +5,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remoting::Outage;
-use remoting::tls::Stream;
-use store::{PutError, Store};
+use remoting::LogThrottle;
+use remoting::tls::MaybeTlsStream;
+use store::{MessageStore, PutError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::history::{self, Comparison, Other, blocking};
-use super::peer::{self, PeerInfo};
-use super::protocol::{ChunkReader, Piece, Start};
-use super::{Node, TICK};
-use crate::role::{Role, RoleNow};
+use super::divergence::{self, LogComparison, RemoteLog, blocking};
+use super::peer::{self, HaPeerInfo};
+use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStart};
+use super::{HaContext, TICK};
+use crate::role::{ReplicaRole, RoleState};
 
 /// First pause before a new attempt to reach the master; each further pause is twice as long. Upstream waits 5 s. We
 /// begin earlier, because a synchronous master answers SLAVE_NOT_AVAILABLE until its slave is back.
@@ -25,26 +25,26 @@ const LAST_RETRY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// If only the replication address is known, the slave waits this long for the main address. Without it, the slave
 /// cannot find out whether the master is one of ours.
-const MAIN_ADDRESS_PATIENCE: Duration = Duration::from_secs(5);
+const MAIN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval in which a slave asks for the end of its master's log, to know how far it is behind.
-const ASK_END_EVERY: Duration = Duration::from_secs(1);
+const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the read buffer.
-const READ: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Limit of the wait for a write or flush before a connection is opened.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before the next attempt when the store accepts nothing.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Addresses of the master.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Target {
+struct MasterEndpoints {
     main: Option<String>,
     replication: Option<String>,
 }
 
-impl Target {
-    fn of(node: &Node, role: &RoleNow) -> Option<Self> {
-        if role.role != Role::Slave {
+impl MasterEndpoints {
+    fn of(node: &HaContext, role: &RoleState) -> Option<Self> {
+        if role.role != ReplicaRole::Slave {
             return None;
         }
         let configured = &node.broker.node.settings.raw.ha_master_address;
@@ -68,17 +68,17 @@ impl Target {
 }
 
 /// Follows the master for as long as this broker is a slave.
-pub(super) async fn run(node: &Node) {
+pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let mut role = broker.node.role.subscribe();
     let (mut retry, mut waited) = (FIRST_RETRY, false);
-    let mut outage = Outage::default();
+    let mut outage = LogThrottle::default();
     loop {
-        let target = Target::of(node, &role.borrow_and_update());
+        let target = MasterEndpoints::of(node, &role.borrow_and_update());
         let Some(target) = target else {
             broker
                 .link
-                .down("no name server knows the address of the master".to_owned());
+                .set_disconnected("no name server knows the address of the master".to_owned());
             if role.changed().await.is_err() {
                 return;
             }
@@ -87,7 +87,7 @@ pub(super) async fn run(node: &Node) {
         let asks = !broker.node.settings.raw.namesrv_addr.is_empty();
         if target.main.is_none() && asks && !waited {
             waited = true;
-            let _ = timeout(MAIN_ADDRESS_PATIENCE, role.changed()).await;
+            let _ = timeout(MAIN_ADDRESS_TIMEOUT, role.changed()).await;
             continue;
         }
         let had = broker.store.appended();
@@ -101,7 +101,7 @@ pub(super) async fn run(node: &Node) {
                         if changed.is_err() {
                             return;
                         }
-                        let now = Target::of(node, &role.borrow_and_update());
+                        let now = MasterEndpoints::of(node, &role.borrow_and_update());
                         if !now.is_some_and(|now| now.agrees_with(&target)) {
                             break None;
                         }
@@ -112,25 +112,25 @@ pub(super) async fn run(node: &Node) {
         let Some(ended) = ended else {
             broker
                 .link
-                .down("the master has another address now".to_owned());
+                .set_disconnected("the master has another address now".to_owned());
             continue;
         };
         let reason = match ended {
             Ok(()) => "the master closed the connection".to_owned(),
             Err(reason) => reason,
         };
-        if outage.failed(std::time::Instant::now(), &reason) {
+        if outage.record_failure(std::time::Instant::now(), &reason) {
             tracing::warn!(
                 master = target.replication.as_deref().or(target.main.as_deref()),
                 reason,
                 "not following the master"
             );
         }
-        broker.link.down(reason);
+        broker.link.set_disconnected(reason);
         // If the connection worked or lasted long, the master is up: the next attempt comes soon.
         if broker.store.appended() > had || begun.elapsed() > LAST_RETRY {
             retry = FIRST_RETRY;
-            outage = Outage::default();
+            outage = LogThrottle::default();
         }
         waited = false;
         let _ = timeout(retry, role.changed()).await;
@@ -139,9 +139,9 @@ pub(super) async fn run(node: &Node) {
 }
 
 /// One connection, from the comparison of the logs to its end.
-async fn follow(node: &Node, target: &Target) -> Result<(), String> {
+async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String> {
     let store = &node.broker.store;
-    quiet(node).await?;
+    wait_persisted(node).await?;
     let mut address = target.replication.clone();
     let mut native = false;
     let main = match &target.main {
@@ -149,7 +149,7 @@ async fn follow(node: &Node, target: &Target) -> Result<(), String> {
         None => guess_main(node, target).await,
     };
     if let Some(main) = &main {
-        match peer::ask_master(&node.client, &node.broker, main).await? {
+        match peer::fetch_master_info(&node.client, &node.broker, main).await? {
             Some(info) => {
                 native = true;
                 if info.is_undecided() {
@@ -169,15 +169,15 @@ async fn follow(node: &Node, target: &Target) -> Result<(), String> {
                 address.get_or_insert(info.ha_address);
             }
             None => {
-                let size = peer::ask_stock_segment_size(&node.client, main).await?;
+                let size = peer::fetch_upstream_segment_size(&node.client, main).await?;
                 if let Some(size) = size.filter(|size| *size != store.segment_size()) {
                     return Err(sizes_differ(main, size, store.segment_size()));
                 }
                 if let Some(from) = store.first_missing()
-                    && let Some((min, end)) = peer::ask_stock_range(&node.client, main).await?
+                    && let Some((min, end)) = peer::fetch_upstream_range(&node.client, main).await?
                     && (min..end).contains(&from)
                 {
-                    cut_back(node, from).await?;
+                    truncate_log(node, from).await?;
                 }
             }
         }
@@ -187,12 +187,12 @@ async fn follow(node: &Node, target: &Target) -> Result<(), String> {
         return Err("no name server knows the replication address of the master".to_owned());
     };
     let start = match (native, store.appended()) {
-        (true, end) => Start::Exactly(end),
+        (true, end) => HaStreamStart::Exactly(end),
         (false, 0) => match &main {
-            Some(main) => oldest_of_stock(node, main).await?,
-            None => Start::LastFile,
+            Some(main) => oldest_upstream_position(node, main).await?,
+            None => HaStreamStart::LastFile,
         },
-        (false, end) => Start::At(end),
+        (false, end) => HaStreamStart::At(end),
     };
     let mut stream = connect(node, &address, native).await?;
     node.broker.link.update(|link| {
@@ -218,28 +218,28 @@ async fn follow(node: &Node, target: &Target) -> Result<(), String> {
 /// Lets an empty slave of ours begin with a stock master's oldest message; a stock slave begins with the last file. The
 /// slave must ask for a position, but position 0 means "the last file". So it asks for position 1 and writes the first
 /// byte itself. That byte is always 0: it is the highest byte of a message's length, and no message is that long.
-async fn oldest_of_stock(node: &Node, main: &str) -> Result<Start, String> {
+async fn oldest_upstream_position(node: &HaContext, main: &str) -> Result<HaStreamStart, String> {
     let store = &node.broker.store;
-    match peer::ask_stock_range(&node.client, main).await? {
+    match peer::fetch_upstream_range(&node.client, main).await? {
         Some((0, end)) if end > 0 => {
             store.append_raw(0, &[0]).map_err(|e| e.to_string())?;
             store.drive();
-            Ok(Start::At(1))
+            Ok(HaStreamStart::At(1))
         }
         Some((min, end)) if min > 0 && end > min => {
             begin_at(store, min).await?;
-            Ok(Start::At(min))
+            Ok(HaStreamStart::At(min))
         }
-        _ => Ok(Start::LastFile),
+        _ => Ok(HaStreamStart::LastFile),
     }
 }
 
 /// Without a name server only the replication address is known. By default its port is one above the main port, so the
 /// slave tries that address.
-async fn guess_main(node: &Node, target: &Target) -> Option<String> {
+async fn guess_main(node: &HaContext, target: &MasterEndpoints) -> Option<String> {
     let (host, port) = target.replication.as_ref()?.rsplit_once(':')?;
     let main = format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(1)?);
-    let info = peer::ask_master(&node.client, &node.broker, &main).await;
+    let info = peer::fetch_master_info(&node.client, &node.broker, &main).await;
     let info = info.ok()??;
     check_identity(node, &main, &info).ok().map(|()| main)
 }
@@ -250,7 +250,7 @@ fn sizes_differ(address: &str, theirs: u64, ours: u64) -> String {
     )
 }
 
-fn check_identity(node: &Node, address: &str, info: &PeerInfo) -> Result<(), String> {
+fn check_identity(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(), String> {
     let own = &node.broker.node.settings.raw;
     if info.broker_name != own.broker_name || info.cluster_name != own.broker_cluster_name {
         return Err(format!(
@@ -266,7 +266,11 @@ fn check_identity(node: &Node, address: &str, info: &PeerInfo) -> Result<(), Str
 }
 
 /// Opens a connection for a stream. Only our own brokers encrypt it.
-pub(super) async fn connect(node: &Node, address: &str, native: bool) -> Result<Stream, String> {
+pub(super) async fn connect(
+    node: &HaContext,
+    address: &str,
+    native: bool,
+) -> Result<MaybeTlsStream, String> {
     let attempt = async {
         let mut last = format!("{address} has no address");
         let found = node.resolver.lookup(address).await;
@@ -283,14 +287,14 @@ pub(super) async fn connect(node: &Node, address: &str, native: bool) -> Result<
         .map_err(|_| format!("{address} does not answer"))??;
     let _ = stream.set_nodelay(true);
     if !native {
-        return Ok(Stream::Plain(stream));
+        return Ok(MaybeTlsStream::Plain(stream));
     }
     let encrypted = node.broker.node.tls.connect(address, stream).await;
     encrypted.map_err(|error| format!("{address}: {error}"))
 }
 
 /// Waits until everything received is written, and also flushed if this slave acknowledges only flushed data.
-async fn quiet(node: &Node) -> Result<(), String> {
+async fn wait_persisted(node: &HaContext) -> Result<(), String> {
     let store = &node.broker.store;
     store.drive();
     let written = async {
@@ -300,13 +304,13 @@ async fn quiet(node: &Node) -> Result<(), String> {
             store.drive();
         }
     };
-    timeout(SETTLE_TIMEOUT, written)
+    timeout(DRAIN_TIMEOUT, written)
         .await
         .map_err(|_| "this slave's log cannot be written".to_owned())?;
     if node.broker.node.settings.raw.ha_slave_ack_after_flush {
         let flushing = Arc::clone(store);
         let flushed =
-            blocking(move || flushing.wait_flushed(flushing.written(), SETTLE_TIMEOUT)).await?;
+            blocking(move || flushing.wait_flushed(flushing.written(), DRAIN_TIMEOUT)).await?;
         if !flushed {
             return Err("this slave's log cannot be flushed".to_owned());
         }
@@ -315,7 +319,7 @@ async fn quiet(node: &Node) -> Result<(), String> {
 }
 
 /// Makes this log a beginning of the master's log: cuts off what the master does not have, or empties the log.
-async fn align(node: &Node, address: &str, info: &PeerInfo) -> Result<(), String> {
+async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(), String> {
     let store = &node.broker.store;
     let (min, end) = (store.min_phy_offset(), store.written());
     if min == end {
@@ -328,20 +332,20 @@ async fn align(node: &Node, address: &str, info: &PeerInfo) -> Result<(), String
             end - min
         ));
     }
-    let other = Other {
+    let other = RemoteLog {
         client: &node.client,
         address,
     };
-    let compared = match history::missing_here(store, &other, info).await? {
-        Some(from) => Comparison::Until(from),
-        None => history::compare(store, &other, info).await?,
+    let compared = match divergence::missing_here(store, &other, info).await? {
+        Some(from) => LogComparison::Until(from),
+        None => divergence::compare(store, &other, info).await?,
     };
     let cut_at = match compared {
-        Comparison::Same if end <= info.written => return Ok(()),
-        Comparison::Same => info.written,
-        Comparison::Until(common) => common,
+        LogComparison::Same if end <= info.written => return Ok(()),
+        LogComparison::Same => info.written,
+        LogComparison::Until(common) => common,
         // Only a part of one message is here, from a stream that broke. It need not be kept.
-        Comparison::Nothing if info.min < end && store.confirm_offset() > min => {
+        LogComparison::Nothing if info.min < end && store.confirm_offset() > min => {
             node.broker.link.update(|link| link.refused = Some(true));
             return Err(format!(
                 "the log here ({min} to {end}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its folder if the master's log is the right one",
@@ -349,7 +353,7 @@ async fn align(node: &Node, address: &str, info: &PeerInfo) -> Result<(), String
             ));
         }
         // The master deleted old files while this slave was away, or not even the first message arrived completely.
-        Comparison::Nothing => {
+        LogComparison::Nothing => {
             tracing::warn!(
                 own = ?(min, end),
                 master = ?(info.min, info.written),
@@ -363,11 +367,11 @@ async fn align(node: &Node, address: &str, info: &PeerInfo) -> Result<(), String
             return begin_at(store, info.min).await;
         }
     };
-    cut_back(node, cut_at).await
+    truncate_log(node, cut_at).await
 }
 
 /// Cuts the log at this position, to copy the rest from the master again.
-async fn cut_back(node: &Node, at: u64) -> Result<(), String> {
+async fn truncate_log(node: &HaContext, at: u64) -> Result<(), String> {
     let store = Arc::clone(&node.broker.store);
     let bytes = store.written() - at;
     tracing::warn!(
@@ -382,7 +386,7 @@ async fn cut_back(node: &Node, at: u64) -> Result<(), String> {
 }
 
 /// Lets an empty store begin at this position.
-pub(super) async fn begin_at(store: &Arc<Store>, position: u64) -> Result<(), String> {
+pub(super) async fn begin_at(store: &Arc<MessageStore>, position: u64) -> Result<(), String> {
     if store.written() == position {
         return Ok(());
     }
@@ -393,35 +397,35 @@ pub(super) async fn begin_at(store: &Arc<Store>, position: u64) -> Result<(), St
 }
 
 /// Asks for the end of the master's log in regular intervals; never returns.
-async fn watch_end(node: &Node, main: Option<&str>, native: bool) {
+async fn watch_end(node: &HaContext, main: Option<&str>, native: bool) {
     let Some(main) = main else {
         return std::future::pending().await;
     };
     loop {
         let end = match native {
-            true => peer::ask_info(&node.client, main)
+            true => peer::fetch_peer_info(&node.client, main)
                 .await
                 .ok()
                 .flatten()
                 .map(|info| info.written),
-            false => peer::ask_stock_range(&node.client, main)
+            false => peer::fetch_upstream_range(&node.client, main)
                 .await
                 .ok()
                 .flatten()
                 .map(|(_, end)| end),
         };
         if let Some(end) = end {
-            node.broker.link.heard_of(end);
+            node.broker.link.observe_master_end(end);
         }
-        tokio::time::sleep(ASK_END_EVERY).await;
+        tokio::time::sleep(MASTER_END_POLL_INTERVAL).await;
     }
 }
 
 /// Copies the stream until it ends, or until the log reaches `until`.
 pub(super) async fn copy(
-    node: &Node,
-    stream: &mut Stream,
-    start: Start,
+    node: &HaContext,
+    stream: &mut MaybeTlsStream,
+    start: HaStreamStart,
     until: Option<u64>,
 ) -> Result<(), String> {
     let broker = &node.broker;
@@ -440,12 +444,12 @@ pub(super) async fn copy(
         .await
         .map_err(|e| e.to_string())?;
     let (mut heard_at, mut wrote_at) = (Instant::now(), Instant::now());
-    let mut copier = Copier::new(node);
+    let mut copier = HaStreamAppender::new(node);
     let mut reported = has();
-    let mut input = vec![0; READ];
+    let mut input = vec![0; READ_BUFFER_BYTES];
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut meter = Meter::default();
+    let mut meter = ThroughputMeter::default();
     loop {
         if until.is_some_and(|until| store.written() >= until) {
             return Ok(());
@@ -508,18 +512,18 @@ fn milliseconds(value: i32) -> Duration {
 }
 
 /// Appends a master's stream to the store.
-struct Copier<'a> {
-    node: &'a Node,
-    chunks: ChunkReader,
+struct HaStreamAppender<'a> {
+    node: &'a HaContext,
+    chunks: HaChunkReader,
     /// Data of this stream has been appended.
     begun: bool,
 }
 
-impl<'a> Copier<'a> {
-    fn new(node: &'a Node) -> Self {
+impl<'a> HaStreamAppender<'a> {
+    fn new(node: &'a HaContext) -> Self {
         Self {
             node,
-            chunks: ChunkReader::default(),
+            chunks: HaChunkReader::default(),
             begun: false,
         }
     }
@@ -531,14 +535,14 @@ impl<'a> Copier<'a> {
         let mut bytes_of_log = 0;
         while let Some(piece) = self.chunks.next(&mut input).map_err(|e| e.to_string())? {
             match piece {
-                Piece::Heartbeat(position) => {
+                HaStreamEvent::Heartbeat(position) => {
                     let end = store.appended();
                     if end != 0 && position != end {
                         return Err(mismatch(position, end));
                     }
-                    link.heard_of(position);
+                    link.observe_master_end(position);
                 }
-                Piece::Begin { position, size } => {
+                HaStreamEvent::Begin { position, size } => {
                     let end = store.appended();
                     if end == 0 && position != 0 {
                         begin_at(store, position).await.map_err(|why| {
@@ -547,9 +551,9 @@ impl<'a> Copier<'a> {
                     } else if position != end {
                         return Err(mismatch(position, end));
                     }
-                    link.heard_of(position + u64::from(size));
+                    link.observe_master_end(position + u64::from(size));
                 }
-                Piece::Data {
+                HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
                     if !std::mem::replace(&mut self.begun, true)
@@ -610,15 +614,15 @@ fn mismatch(position: u64, end: u64) -> String {
 
 /// Counts the received bytes and publishes them in the link from time to time.
 #[derive(Default)]
-struct Meter {
+struct ThroughputMeter {
     bytes: u64,
     /// Received bytes of the last seconds.
     recent: VecDeque<(Instant, u64)>,
     heard: bool,
 }
 
-impl Meter {
-    fn count(&mut self, node: &Node, bytes: u64) {
+impl ThroughputMeter {
+    fn count(&mut self, node: &HaContext, bytes: u64) {
         self.bytes += bytes;
         self.heard = true;
         if self.recent.is_empty() {
@@ -627,7 +631,7 @@ impl Meter {
         }
     }
 
-    fn tick(&mut self, node: &Node) {
+    fn tick(&mut self, node: &HaContext) {
         const SECOND: Duration = Duration::from_secs(1);
         let now = Instant::now();
         let bytes = std::mem::take(&mut self.bytes);

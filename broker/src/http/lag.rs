@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use crate::State;
-use crate::leases::queue::Queue;
-use crate::leases::{QueueId, Source};
+use crate::BrokerState;
+use crate::leases::queue::QueueLeases;
+use crate::leases::{PopQueueId, PopSource};
 use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
 
 /// The age of a message may have to be read from disk. After this time, the remaining ages are left out, so that a
 /// collector does not give up and miss all other metrics.
-const READING: Duration = Duration::from_secs(2);
+const AGE_READ_BUDGET: Duration = Duration::from_secs(2);
 
 /// What a group has to do in a topic.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(super) struct ConsumerLag {
     pub(super) group: String,
     pub(super) topic: String,
     /// Whether these are messages that were popped before, and are delivered again.
@@ -32,7 +32,7 @@ pub(super) struct Backlog {
 }
 
 /// Groups with their topics, except retry topics.
-pub(super) fn pairs(broker: &State) -> Vec<(String, String)> {
+pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
         let topics: Vec<String> = match broker.clients.consumers.group(&group) {
@@ -51,19 +51,19 @@ pub(super) fn pairs(broker: &State) -> Vec<(String, String)> {
 }
 
 /// The backlogs of these pairs. May read from disk.
-pub(super) fn backlogs(broker: &State, pairs: Vec<(String, String)>) -> Vec<Backlog> {
-    let deadline = broker.node.clock.monotonic() + READING;
+pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Vec<ConsumerLag> {
+    let deadline = broker.node.clock.monotonic() + AGE_READ_BUDGET;
     let mut all = Vec::with_capacity(pairs.len());
     for (group, topic) in pairs {
         let is_popped = broker.leases.find(&group, &topic).is_some();
-        let sources: &[Source] = match is_popped {
-            true => &[Source::Topic, Source::Retry, Source::RetryV2],
-            false => &[Source::Topic],
+        let sources: &[PopSource] = match is_popped {
+            true => &[PopSource::Topic, PopSource::Retry, PopSource::RetryV2],
+            false => &[PopSource::Topic],
         };
         let found = sources.iter().filter_map(|source| {
             let (mut backlog, first) = measure(broker, &group, &topic, *source)?;
             let stored = source.topic(&group, &topic);
-            let age = |first: First| {
+            let age = |first: OldestMessage| {
                 let in_time = broker.node.clock.monotonic() < deadline;
                 in_time.then(|| first.age_ms(broker, &stored))
             };
@@ -81,11 +81,11 @@ pub(super) fn backlogs(broker: &State, pairs: Vec<(String, String)>) -> Vec<Back
 
 /// The first of several messages in the log, in different queues of a topic: position, queue, offset there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct First(Option<(i64, i32, i64)>);
+struct OldestMessage(Option<(i64, i32, i64)>);
 
-impl First {
+impl OldestMessage {
     /// Looks at the messages of a queue from `offset` to `end`.
-    fn add(&mut self, broker: &State, topic: &str, queue_id: i32, offset: i64, end: i64) {
+    fn add(&mut self, broker: &BrokerState, topic: &str, queue_id: i32, offset: i64, end: i64) {
         // Older messages are deleted.
         let offset = offset.max(broker.store.min_offset(topic, queue_id));
         if offset >= end {
@@ -97,7 +97,7 @@ impl First {
     }
 
     /// 0 without a message.
-    fn age_ms(self, broker: &State, topic: &str) -> i64 {
+    fn age_ms(self, broker: &BrokerState, topic: &str) -> i64 {
         let stored = self
             .0
             .and_then(|(_, queue_id, offset)| broker.store.store_time_at(topic, queue_id, offset));
@@ -106,24 +106,29 @@ impl First {
 }
 
 #[derive(Default)]
-struct Firsts {
-    unacknowledged: First,
-    unread: First,
+struct OldestMessages {
+    unacknowledged: OldestMessage,
+    unread: OldestMessage,
 }
 
 /// Everything but the ages. Returns `None` if there is no such topic.
-fn measure(broker: &State, group: &str, topic: &str, source: Source) -> Option<(Backlog, Firsts)> {
+fn measure(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    source: PopSource,
+) -> Option<(ConsumerLag, OldestMessages)> {
     let stored = &*source.topic(group, topic);
     let config = &broker.metadata.topics.get(stored)?.config;
     let committed = broker.metadata.offsets.offsets(group, stored);
     let leases = broker.leases.find(group, topic);
     let (mut ready, mut in_flight) = (0, 0);
-    let mut firsts = Firsts::default();
+    let mut firsts = OldestMessages::default();
     for id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let end = broker.store.max_offset(stored, id);
         let on_lease = leases.as_ref().and_then(|leases| {
             let book = leases.lock()?;
-            book.queues.get(&QueueId { source, id }).map(of_leases)
+            book.queues.get(&PopQueueId { source, id }).map(of_leases)
         });
         let committed = committed.as_ref().and_then(|offsets| offsets.get(&id));
         let (done, next, handed_out) = match (on_lease, committed) {
@@ -141,10 +146,10 @@ fn measure(broker: &State, group: &str, topic: &str, source: Source) -> Option<(
         firsts.unacknowledged.add(broker, stored, id, done, end);
         firsts.unread.add(broker, stored, id, next, end);
     }
-    let backlog = Backlog {
+    let backlog = ConsumerLag {
         group: group.to_owned(),
         topic: topic.to_owned(),
-        is_retry: source != Source::Topic,
+        is_retry: source != PopSource::Topic,
         ready,
         in_flight,
         lag_ms: None,
@@ -154,7 +159,7 @@ fn measure(broker: &State, group: &str, topic: &str, source: Source) -> Option<(
 }
 
 /// The first message that is not acknowledged, the first that nobody has got, and the number of messages on lease.
-fn of_leases(queue: &Queue) -> (i64, i64, i64) {
+fn of_leases(queue: &QueueLeases) -> (i64, i64, i64) {
     let in_flight = i64::try_from(queue.messages()).unwrap_or(i64::MAX);
-    (queue.floor(), queue.next(), in_flight)
+    (queue.committable_offset(), queue.next(), in_flight)
 }

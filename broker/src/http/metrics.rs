@@ -4,26 +4,26 @@
 
 use std::sync::atomic::Ordering;
 
-use remoting::metrics::{Labels, Page};
+use remoting::metrics::{MetricLabels, MetricsPage};
 
-use super::original;
-use crate::context::Context;
+use super::upstream_metrics;
+use crate::context::AdminContext;
 use crate::ha;
-use crate::processor::Guard;
+use crate::processor::Authorizer;
 use crate::topic::TRANS_HALF_TOPIC;
 
 /// The answer of `/metrics`. May read from disk.
-pub(super) fn text(context: &Context) -> String {
+pub(super) fn text(context: &AdminContext) -> String {
     let broker = &context.state;
     let settings = &broker.node.settings;
     // The first three are upstream's, on every metric.
-    let mut page = Page::new(vec![
+    let mut page = MetricsPage::new(vec![
         ("cluster", settings.raw.broker_cluster_name.clone()),
         ("node_type", "broker".to_owned()),
         ("node_id", settings.raw.broker_name.clone()),
     ]);
     let identity = vec![
-        ("id", broker.node.role.now().broker_id.to_string()),
+        ("id", broker.node.role.current().broker_id.to_string()),
         ("address", broker.node.address().to_owned()),
         ("config_hash", settings.config_hash.clone()),
         ("version", crate::cli::version().to_owned()),
@@ -111,7 +111,7 @@ pub(super) fn text(context: &Context) -> String {
     page.flag(
         "rocketmq_broker_acting_master",
         "1 while this slave sends what is due to other groups, because its master is gone",
-        broker.acting.acts(),
+        broker.acting.is_acting(),
     );
     page.gauge(
         "rocketmq_broker_topics",
@@ -144,7 +144,7 @@ pub(super) fn text(context: &Context) -> String {
             .map(|(name, position)| (vec![("mark", name.to_owned())], position))
             .into(),
     );
-    let figures = broker.store.runtime_figures();
+    let figures = broker.store.stats();
     page.gauge(
         "rocketmq_store_disk_ratio",
         "share of the disk of the log that is in use",
@@ -175,28 +175,28 @@ pub(super) fn text(context: &Context) -> String {
         Some(group) => group.write_metrics(&mut page),
         None => ha::write_metrics(&mut page, broker),
     }
-    original::add(&mut page, broker);
+    upstream_metrics::add(&mut page, broker);
     process(&mut page, broker.node.boot_timestamp);
     page.text()
 }
 
 /// TLS and access control.
-fn security(page: &mut Page, broker: &crate::State) {
+fn security(page: &mut MetricsPage, broker: &crate::BrokerState) {
     let tls = &broker.node.tls;
     page.counter(
         "rocketmq_tls_refused",
         "connections refused: failed TLS handshakes, and connections without TLS if it is required",
-        tls.failed(),
+        tls.rejected_count(),
     );
-    let expires = tls.expires().map(|at| (Labels::new(), at));
+    let expires = tls.expires().map(|at| (MetricLabels::new(), at));
     page.gauges(
         "rocketmq_certificate_expiry_timestamp_seconds",
         "when the first TLS certificate expires, in seconds since 1970",
         expires.into_iter().collect(),
     );
-    let guard = Guard::of(broker);
+    let guard = Authorizer::of(broker);
     let refused = guard.as_ref().map_or_else(Vec::new, |guard| {
-        let refusals = guard.refusals();
+        let refusals = guard.denials();
         let reasons = [
             ("unsigned", &refusals.unsigned),
             ("signature", &refusals.signature),
@@ -217,7 +217,7 @@ fn security(page: &mut Page, broker: &crate::State) {
         refused,
     );
     let acl = broker.node.acl.as_ref();
-    let outdated = acl.map(|acl| (Labels::new(), i64::from(acl.is_outdated())));
+    let outdated = acl.map(|acl| (MetricLabels::new(), i64::from(acl.is_outdated())));
     page.gauges(
         "rocketmq_broker_accounts_outdated",
         "1 while the files with accounts cannot be used, so that earlier accounts are in force",
@@ -226,9 +226,12 @@ fn security(page: &mut Page, broker: &crate::State) {
 }
 
 /// Standard metrics of a process, from `/proc`; without values on systems without it.
-fn process(page: &mut Page, boot_timestamp: i64) {
-    fn known<V>(value: Option<V>) -> Vec<(Labels, V)> {
-        value.into_iter().map(|v| (Labels::new(), v)).collect()
+fn process(page: &mut MetricsPage, boot_timestamp: i64) {
+    fn known<V>(value: Option<V>) -> Vec<(MetricLabels, V)> {
+        value
+            .into_iter()
+            .map(|v| (MetricLabels::new(), v))
+            .collect()
     }
     page.gauge(
         "process_start_time_seconds",

@@ -3,29 +3,29 @@
 
 mod lag;
 mod metrics;
-mod original;
+mod upstream_metrics;
 
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 
-use crate::context::Context;
+use crate::context::AdminContext;
 use crate::ha;
-use crate::node::Phase;
+use crate::node::LifecyclePhase;
 
 /// The state behind the probes. It exists before the store is opened and until after it is closed.
 #[derive(Default)]
-pub struct Status {
-    context: OnceLock<Weak<Context>>,
-    server: Mutex<Option<remoting::http::Server>>,
+pub struct ProbeState {
+    context: OnceLock<Weak<AdminContext>>,
+    server: Mutex<Option<remoting::http::ProbeServer>>,
 }
 
-impl Status {
-    pub(crate) fn keep(&self, server: Option<remoting::http::Server>) {
+impl ProbeState {
+    pub(crate) fn keep(&self, server: Option<remoting::http::ProbeServer>) {
         *self.server.lock() = server;
     }
 
-    pub(crate) fn attach(&self, context: &Arc<Context>) {
+    pub(crate) fn attach(&self, context: &Arc<AdminContext>) {
         let _ = self.context.set(Arc::downgrade(context));
     }
 
@@ -33,12 +33,12 @@ impl Status {
         drop(self.server.lock().take());
     }
 
-    fn context(&self) -> Option<Arc<Context>> {
+    fn context(&self) -> Option<Arc<AdminContext>> {
         self.context.get()?.upgrade()
     }
 }
 
-impl remoting::http::Health for Status {
+impl remoting::http::HealthCheck for ProbeState {
     fn live(&self) -> Result<(), String> {
         match self.context().and_then(|c| c.state.store.poisoned()) {
             // Only a restart helps, because it recovers the store from disk.
@@ -49,7 +49,7 @@ impl remoting::http::Health for Status {
 
     fn started(&self) -> Result<(), String> {
         match self.context() {
-            Some(context) if context.state.node.phase() != Phase::Starting => Ok(()),
+            Some(context) if context.state.node.phase() != LifecyclePhase::Starting => Ok(()),
             _ => Err("the store is being opened".to_owned()),
         }
     }
@@ -60,7 +60,7 @@ impl remoting::http::Health for Status {
             return Err("stopped".to_owned());
         };
         let broker = &context.state;
-        if broker.node.phase() != Phase::Running {
+        if broker.node.phase() != LifecyclePhase::Running {
             return Err("shutting down".to_owned());
         }
         broker.store.writable().map_err(|e| e.to_string())?;

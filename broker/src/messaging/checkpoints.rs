@@ -18,10 +18,10 @@ use store::PutError;
 
 use super::inner::{InnerMessage, append_inner, copy_of};
 use super::leases::record_at;
-use super::revive::way_back;
-use super::worker::Worker;
-use crate::State;
-use crate::leases::Source;
+use super::revive::redelivery_topic;
+use super::worker::ServiceThread;
+use crate::BrokerState;
+use crate::leases::PopSource;
 use crate::leases::queue::MAX_BATCH;
 use crate::topic::REVIVE_TOPIC_PREFIX;
 
@@ -31,17 +31,17 @@ const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
 /// precision of a second.
 const SLACK: i64 = 5_000;
 /// With more timer messages that were not looked at, the broker has just started.
-const MOST_UNREAD: i64 = 1_000;
+const MAX_UNREAD: i64 = 1_000;
 /// Number of records that are read together.
 const UNITS: usize = 1_024;
 /// Limit for the wait until copies are on disk.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts while the store is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A batch that was popped. Upstream's records have these fields (`PopCheckPoint`, `AckMsg`).
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Hash)]
-struct BatchKey {
+struct PopCheckpointKey {
     #[serde(rename = "t")]
     topic: String,
     #[serde(rename = "c")]
@@ -55,9 +55,9 @@ struct BatchKey {
 }
 
 #[derive(Debug, Deserialize)]
-struct Checkpoint {
+struct PopCheckpoint {
     #[serde(flatten)]
-    key: BatchKey,
+    key: PopCheckpointKey,
     #[serde(rename = "it")]
     invisible_ms: i64,
     /// A bit for each message that was acknowledged before the checkpoint was written.
@@ -71,9 +71,9 @@ struct Checkpoint {
 }
 
 #[derive(Debug, Deserialize)]
-struct Acknowledgement {
+struct PopAckRecord {
     #[serde(flatten)]
-    key: BatchKey,
+    key: PopCheckpointKey,
     #[serde(rename = "ao", default)]
     offset: i64,
     /// Set if there are several.
@@ -81,7 +81,7 @@ struct Acknowledgement {
     offsets: Vec<i64>,
 }
 
-impl Checkpoint {
+impl PopCheckpoint {
     /// When the time of the batch is over.
     fn end(&self) -> i64 {
         self.key.pop_time.saturating_add(self.invisible_ms)
@@ -101,30 +101,30 @@ impl Checkpoint {
 
 /// Checkpoints whose acknowledgements may still come.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenPopCheckpoints {
     /// By their offset.
-    checkpoints: BTreeMap<i64, Checkpoint>,
-    acknowledged: HashMap<BatchKey, Vec<i64>>,
+    checkpoints: BTreeMap<i64, PopCheckpoint>,
+    acknowledged: HashMap<PopCheckpointKey, Vec<i64>>,
     /// The latest end of a batch. Records come in the order of these times.
     newest: i64,
 }
 
-impl Open {
+impl OpenPopCheckpoints {
     /// Adds a record. Returns false if it cannot be read.
     fn add(&mut self, offset: i64, tag: &[u8], body: &[u8]) -> bool {
         match tag {
             b"ck" => {
-                let Ok(checkpoint) = json::from_slice::<Checkpoint>(body) else {
+                let Ok(checkpoint) = json::from_slice::<PopCheckpoint>(body) else {
                     return false;
                 };
                 self.newest = self.newest.max(checkpoint.end());
                 self.checkpoints.insert(offset, checkpoint);
             }
             b"ack" | b"bAck" => {
-                let Ok(acknowledgement) = json::from_slice::<Acknowledgement>(body) else {
+                let Ok(acknowledgement) = json::from_slice::<PopAckRecord>(body) else {
                     return false;
                 };
-                let Acknowledgement {
+                let PopAckRecord {
                     key,
                     offset,
                     mut offsets,
@@ -140,9 +140,9 @@ impl Open {
     }
 
     /// Removes the batches whose time was over before `time`. Returns them with their messages that were not acknowledged.
-    fn take_ended(&mut self, time: i64) -> Vec<(BatchKey, Vec<i64>)> {
+    fn take_ended(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
         let ended = self.checkpoints.extract_if(.., |_, one| one.end() < time);
-        let ended: Vec<Checkpoint> = ended.map(|(_, checkpoint)| checkpoint).collect();
+        let ended: Vec<PopCheckpoint> = ended.map(|(_, checkpoint)| checkpoint).collect();
         ended
             .into_iter()
             .map(|checkpoint| {
@@ -159,7 +159,7 @@ impl Open {
 }
 
 /// Copies messages back whose time is over. Does nothing if Apache's broker never had this store.
-pub(super) fn finish(broker: &Arc<State>, worker: &Worker) {
+pub(super) fn finish(broker: &Arc<BrokerState>, worker: &ServiceThread) {
     let cluster = &broker.node.settings.raw.broker_cluster_name;
     let name = format!("{REVIVE_TOPIC_PREFIX}{cluster}");
     let Some(topic) = broker.metadata.topics.get(&name) else {
@@ -167,9 +167,9 @@ pub(super) fn finish(broker: &Arc<State>, worker: &Worker) {
     };
     let now = broker.node.clock.now_ms();
     // While timers are late, acknowledgements may be missing. Timer messages that arrive at this moment are none.
-    let (late, unread) = broker.timers.behind();
+    let (late, unread) = broker.timers.delivery_lag();
     let is_open = broker.timers.undelivered().is_some();
-    let is_complete = is_open && late == 0 && unread < MOST_UNREAD;
+    let is_complete = is_open && late == 0 && unread < MAX_UNREAD;
     let until = if is_complete { now - SLACK } else { i64::MIN };
     for queue_id in 0..topic.config.read_queue_nums {
         if worker.is_stopped() {
@@ -182,11 +182,11 @@ pub(super) fn finish(broker: &Arc<State>, worker: &Worker) {
 }
 
 fn finish_queue(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     topic: &str,
     queue_id: i32,
     until: i64,
-    worker: &Worker,
+    worker: &ServiceThread,
 ) -> Result<(), PutError> {
     let (store, offsets) = (&broker.store, &broker.metadata.offsets);
     let max = store.max_offset(topic, queue_id);
@@ -195,7 +195,7 @@ fn finish_queue(
         .map_or(0, |done| done + 1)
         .max(store.min_offset(topic, queue_id));
     let mut committed = next;
-    let mut open = Open::default();
+    let mut open = OpenPopCheckpoints::default();
     while next < max && !worker.is_stopped() {
         let units = store.query_consume_queue(topic, queue_id, next, UNITS);
         if units.is_empty() {
@@ -240,18 +240,18 @@ fn finish_queue(
 /// Returns when the copies are on disk. After an error, all of them are copied again later, so it waits while the store is
 /// only busy, and leaves out what can never be stored.
 fn copy_back(
-    broker: &Arc<State>,
-    ended: &[(BatchKey, Vec<i64>)],
-    worker: &Worker,
+    broker: &Arc<BrokerState>,
+    ended: &[(PopCheckpointKey, Vec<i64>)],
+    worker: &ServiceThread,
 ) -> Result<(), PutError> {
-    let era = broker.acks.era();
+    let era = broker.acks.epoch();
     let (mut end, mut messages) = (0, 0);
     for (key, open) in ended {
         // Without the group, nobody will ever read the copy.
         let Some(settings) = broker.metadata.groups.find(&key.group) else {
             continue;
         };
-        let original = [Source::Retry, Source::RetryV2]
+        let original = [PopSource::Retry, PopSource::RetryV2]
             .iter()
             .find_map(|source| source.original(&key.group, &key.topic))
             .unwrap_or(&key.topic);
@@ -271,7 +271,7 @@ fn copy_back(
             };
             let copy = || {
                 let (to, properties) =
-                    way_back(broker, &settings, original, &record, key.pop_time)?;
+                    redelivery_topic(broker, &settings, original, &record, key.pop_time)?;
                 let properties = String::from_utf8_lossy(&properties);
                 let copy = InnerMessage {
                     reconsume_times: record.reconsume_times.saturating_add(1),
@@ -285,7 +285,7 @@ fn copy_back(
                         broker.store.drive();
                         broker.store.request_flush();
                         let written = broker.store.written();
-                        broker.store.wait_flushed(written, FLUSH_PATIENCE);
+                        broker.store.wait_flushed(written, FLUSH_TIMEOUT);
                         std::thread::sleep(BUSY_PAUSE);
                     }
                     copied => break copied,
@@ -317,8 +317,8 @@ fn copy_back(
     }
     broker.store.drive();
     broker.store.request_flush();
-    while !(broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_PATIENCE)) {
-        let is_lost = broker.acks.era() != era || broker.store.poisoned().is_some();
+    while !(broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT)) {
+        let is_lost = broker.acks.epoch() != era || broker.store.poisoned().is_some();
         if is_lost || worker.is_stopped() {
             return Err(PutError::Busy("the log was not flushed"));
         }
@@ -328,7 +328,7 @@ fn copy_back(
         "messages that were popped from Apache's broker and not acknowledged are handed out again"
     );
     for (key, _) in ended {
-        for source in [Source::Retry, Source::RetryV2, Source::Topic] {
+        for source in [PopSource::Retry, PopSource::RetryV2, PopSource::Topic] {
             if let Some(topic) = source.original(&key.group, &key.topic) {
                 broker.held.wake_pop(topic, &key.group);
                 break;
@@ -345,7 +345,7 @@ mod tests {
     /// Records as a broker 5.3.3 writes them.
     #[test]
     fn what_was_not_acknowledged_is_found() {
-        let mut open = Open::default();
+        let mut open = OpenPopCheckpoints::default();
         let batch = r#""bn":"b","c":"G","pt":1000,"q":2,"so":7,"t":"T""#;
         let checkpoint =
             format!(r#"{{"bm":2,{batch},"d":[0,1,3,4,9],"it":60000,"n":5,"ro":0,"rp":null}}"#);

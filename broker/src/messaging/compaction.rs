@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use protocol::message::{RecordView, property};
-use store::{ConsumeQueue, NewestRecord, NewestRecords, PutError, PutMessage, TagsCode, chain};
+use store::{
+    CompactionScan, ConsumeQueue, NewestRecord, PutError, PutMessage, TagsCode, error_chain,
+};
 
 use super::properties::{remove_properties, tags_code};
-use super::worker::Worker;
-use crate::State;
+use super::worker::ServiceThread;
+use crate::BrokerState;
 
 /// Limits for records that are copied together: number and bytes.
 const BATCH_RECORDS: usize = 256;
@@ -25,12 +27,12 @@ const BATCH_BYTES: u64 = 1 << 20;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 const TRIES: usize = 1_000;
 /// How often a slave looks for the copies of its master.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Limit of the time that a sync of the log may take.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// While less of the disk is used, a quarter of the log is prepared for deletion at once, because that reads the compacted
 /// topics less often.
-const ROOMY: f64 = 0.7;
+const LOW_DISK_USAGE: f64 = 0.7;
 
 /// If the newest records of compacted topics alone fill a disk, they would be copied without end. So there is a pause of
 /// this length after the whole log was copied for little gain.
@@ -38,7 +40,7 @@ const PAUSE_IF_FULL: Duration = Duration::from_mins(10);
 
 /// Why a file of the log must stay for now.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum CompactionError {
     #[error("the broker stops")]
     Stopped,
     #[error("the log was not written in time, or the master has changed")]
@@ -54,26 +56,26 @@ enum Failure {
         source: PutError,
     },
     #[error(transparent)]
-    Store(#[from] store::Error),
+    Store(#[from] store::StoreError),
 }
 
 /// The part of the log that may be deleted.
 #[derive(Clone, Copy, Debug, Default)]
-struct Released {
+struct ReleasedLogRange {
     below: u64,
-    /// `Store::cuts` at that time. If visible records were cut off later, newer records of some keys may be gone.
+    /// `Store::truncation_count` at that time. If visible records were cut off later, newer records of some keys may be gone.
     cuts: u64,
 }
 
 /// How much deletions gain while the disk is short of space.
 #[derive(Debug, Default)]
-struct Gain {
+struct CompactionYield {
     deletable: u64,
     copied: u64,
     pause_until: Option<Duration>,
 }
 
-impl Gain {
+impl CompactionYield {
     /// Notes that so many bytes can be deleted after so many were copied. If that was more than three quarters of a whole
     /// log, there is a pause.
     fn note(&mut self, deletable: u64, copied: u64, log: u64, now: Duration) {
@@ -94,30 +96,30 @@ impl Gain {
 }
 
 #[derive(Debug, Default)]
-struct Signal {
-    released: Released,
+struct CompactionSignal {
+    released: ReleasedLogRange,
     /// The end of a file that should be deleted.
     wanted: Option<u64>,
 }
 
 /// The thread that prepares the log's oldest files for deletion.
-pub(crate) struct Compaction {
-    state: Arc<State>,
-    signal: Mutex<Signal>,
+pub(crate) struct CompactionService {
+    state: Arc<BrokerState>,
+    signal: Mutex<CompactionSignal>,
     changed: Condvar,
-    worker: Worker,
+    worker: ServiceThread,
     /// Bytes that were copied since the start.
     copied: AtomicU64,
-    gain: Mutex<Gain>,
+    gain: Mutex<CompactionYield>,
 }
 
-impl Compaction {
-    pub(crate) fn new(state: &Arc<State>) -> Self {
+impl CompactionService {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
             signal: Mutex::default(),
             changed: Condvar::new(),
-            worker: Worker::new("compaction"),
+            worker: ServiceThread::new("compaction"),
             copied: AtomicU64::new(0),
             gain: Mutex::default(),
         }
@@ -137,14 +139,14 @@ impl Compaction {
 
     /// Whether this part of the log holds no record that a compacted topic must keep. If that is not known yet, the
     /// thread begins to find out, and asks for the deletion again when it is done.
-    pub(crate) fn releases(&self, log: &Range<u64>) -> bool {
+    pub(crate) fn can_release(&self, log: &Range<u64>) -> bool {
         let table = self.state.metadata.topics.table();
         if !table.iter().any(|topic| topic.is_compacted) {
             return true;
         }
         let mut signal = self.signal.lock();
-        let Released { below, cuts } = signal.released;
-        if below >= log.end && cuts == self.state.store.cuts() {
+        let ReleasedLogRange { below, cuts } = signal.released;
+        if below >= log.end && cuts == self.state.store.truncation_count() {
             return true;
         }
         signal.wanted = Some(log.end);
@@ -175,10 +177,10 @@ impl Compaction {
                     self.signal.lock().released = released;
                     self.state.store.delete_expired_now();
                 }
-                Err(Failure::Stopped) => return,
+                Err(CompactionError::Stopped) => return,
                 Err(error) => {
                     tracing::warn!(
-                        error = chain(&error),
+                        error = error_chain(&error),
                         "the oldest file of the commit log stays for now: it has the newest records of compacted topics"
                     );
                 }
@@ -188,19 +190,19 @@ impl Compaction {
 
     /// Makes sure that each key with a record below the result has a newer one behind it, or is deleted. `wanted` is the
     /// least result.
-    fn release(&self, wanted: u64) -> Result<Released, Failure> {
-        let State {
+    fn release(&self, wanted: u64) -> Result<ReleasedLogRange, CompactionError> {
+        let BrokerState {
             store,
             metadata,
             node,
             ..
         } = &*self.state;
-        let (begin, cuts) = (store.min_phy_offset(), store.cuts());
+        let (begin, cuts) = (store.min_phy_offset(), store.truncation_count());
         let log = store.confirm_offset().saturating_sub(begin);
         let copied = self.copied.load(Ordering::Relaxed);
-        let is_roomy = store.runtime_figures().commit_log_disk_ratio < ROOMY;
+        let is_roomy = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
         if !is_roomy && self.gain.lock().pauses(node.clock.monotonic()) {
-            return Err(Failure::Full);
+            return Err(CompactionError::Full);
         }
         let mut below = match is_roomy {
             true => {
@@ -224,8 +226,8 @@ impl Compaction {
         }
         // The newer records must be on disk before the older ones go.
         match store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
-            true => Ok(Released { below, cuts }),
-            false => Err(Failure::NotSynced),
+            true => Ok(ReleasedLogRange { below, cuts }),
+            false => Err(CompactionError::NotSynced),
         }
     }
 
@@ -234,11 +236,11 @@ impl Compaction {
         queue: &Arc<ConsumeQueue>,
         wanted: u64,
         below: u64,
-    ) -> Result<u64, Failure> {
-        let State { store, acks, .. } = &*self.state;
+    ) -> Result<u64, CompactionError> {
+        let BrokerState { store, acks, .. } = &*self.state;
         let mut from = queue.min_offset();
         loop {
-            let era = acks.era();
+            let era = acks.epoch();
             let mut newest = store
                 .newest_records(queue, from, below, self.worker.stopped())
                 .map_err(|error| self.failure(error))?;
@@ -246,9 +248,9 @@ impl Compaction {
                 let is_master = self.state.node.is_master();
                 // Appends are compared with the list since it exists. Earlier ones must be visible first.
                 if is_master && !self.state.wait_written(store.appended(), era) {
-                    return Err(Failure::InDoubt);
+                    return Err(CompactionError::InDoubt);
                 }
-                let left = newest.follow(self.worker.stopped());
+                let left = newest.catch_up(self.worker.stopped());
                 if left.map_err(|error| self.failure(error))? == 0 {
                     break;
                 }
@@ -256,7 +258,7 @@ impl Compaction {
                     self.copy(queue, &newest, era)?;
                     continue;
                 }
-                let lowest = newest.lowest().unwrap_or(below);
+                let lowest = newest.min_phy_offset().unwrap_or(below);
                 let free = lowest - lowest % store.segment_size();
                 if free >= wanted {
                     return Ok(free);
@@ -270,20 +272,20 @@ impl Compaction {
         }
     }
 
-    fn failure(&self, error: store::Error) -> Failure {
+    fn failure(&self, error: store::StoreError) -> CompactionError {
         match self.is_stopped() {
-            true => Failure::Stopped,
+            true => CompactionError::Stopped,
             false => error.into(),
         }
     }
 
-    fn wait_for_master(&self) -> Result<(), Failure> {
+    fn wait_for_master(&self) -> Result<(), CompactionError> {
         let mut signal = self.signal.lock();
         if !self.is_stopped() {
-            self.changed.wait_for(&mut signal, LOOK_EVERY);
+            self.changed.wait_for(&mut signal, POLL_INTERVAL);
         }
         match self.is_stopped() {
-            true => Err(Failure::Stopped),
+            true => Err(CompactionError::Stopped),
             false => Ok(()),
         }
     }
@@ -292,9 +294,9 @@ impl Compaction {
     fn copy(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &NewestRecords<'_>,
+        newest: &CompactionScan<'_>,
         era: u64,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CompactionError> {
         let records = newest.to_copy();
         let mut rest = records.as_slice();
         let mut bytes = Vec::new();
@@ -315,13 +317,13 @@ impl Compaction {
                             phy_offset = record.phy_offset,
                             "the newest record of a key is damaged and cannot be kept"
                         );
-                        newest.give_up(record);
+                        newest.discard(record);
                     }
                 }
             }
             let end = self.append(queue, newest, copies)?;
             if !self.state.wait_written(end, era) {
-                return Err(Failure::InDoubt);
+                return Err(CompactionError::InDoubt);
             }
         }
         Ok(())
@@ -331,14 +333,14 @@ impl Compaction {
     fn append(
         &self,
         queue: &Arc<ConsumeQueue>,
-        newest: &NewestRecords<'_>,
+        newest: &CompactionScan<'_>,
         mut records: Vec<(NewestRecord, RecordView<'_>)>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, CompactionError> {
         let store = &self.state.store;
         let mut tries = 0;
         loop {
             if self.is_stopped() {
-                return Err(Failure::Stopped);
+                return Err(CompactionError::Stopped);
             }
             records.retain(|(record, _)| newest.is_newest(record));
             if records.is_empty() {
@@ -366,7 +368,7 @@ impl Compaction {
                     std::thread::park_timeout(RETRY_AFTER);
                 }
                 Err(source) => {
-                    return Err(Failure::Copy {
+                    return Err(CompactionError::Copy {
                         topic: queue.topic().to_owned(),
                         source,
                     });
@@ -431,7 +433,7 @@ mod tests {
     #[test]
     fn a_log_that_only_copies_itself_pauses() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut gain = Gain::default();
+        let mut gain = CompactionYield::default();
         for _ in 0..4 {
             gain.note(25, 10, 100, SECOND);
         }

@@ -10,42 +10,46 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use protocol::message::{RecordView, property, sys_flag};
 use protocol::response_code;
 use smallvec::SmallVec;
-use store::{Appended, PutError};
+use store::{AppendResult, PutError};
 
 use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic, system_topic};
-use super::properties::look;
-use super::put::Putter;
-use super::transactions::{Decision, HalfMessage, op_properties};
-use crate::State;
-use crate::ack::Level;
-use crate::half_messages::{Fate, Finish};
-use crate::refused::Refused;
+use super::properties::scan;
+use super::put::MessageAppender;
+use super::transactions::{HalfMessage, TransactionDecision, op_properties};
+use crate::BrokerState;
+use crate::ack::AckLevel;
+use crate::half_messages::{FinishHalfOutcome, HalfMessageState};
+use crate::request_error::RequestError;
 use crate::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic};
 
 /// A commit or rollback that was appended but is not written yet.
-pub(crate) struct Ended {
+pub(crate) struct EndedTransaction {
     /// Its end in the log.
     pub(crate) end: u64,
     /// What the answer waits for.
-    pub(crate) level: Level,
+    pub(crate) level: AckLevel,
 }
 
-impl Putter<'_> {
+impl MessageAppender<'_> {
     /// Commits a half message or rolls it back. A repeated decision changes nothing.
     pub(crate) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
-        decision: Decision,
-    ) -> Result<Ended, Refused> {
+        decision: TransactionDecision,
+    ) -> Result<EndedTransaction, RequestError> {
         let table = &self.broker.half_messages;
         let end = self.broker.store.max_offset(TRANS_HALF_TOPIC, 0);
         let undo = match table.finish(half.offset, end) {
-            Finish::Now(undo) => undo,
-            Finish::NoSuchMessage => return Err(Refused::system_error("no such half message")),
+            FinishHalfOutcome::Now(undo) => undo,
+            FinishHalfOutcome::NoSuchMessage => {
+                return Err(RequestError::system_error("no such half message"));
+            }
             // The first decision may not be on disk yet, so this answer also waits for the log.
-            Finish::Already => return Ok(self.ended(false, self.broker.store.appended())),
-            Finish::NotKnown => {
-                return Err(Refused::new(
+            FinishHalfOutcome::Already => {
+                return Ok(self.ended(false, self.broker.store.appended()));
+            }
+            FinishHalfOutcome::NotKnown => {
+                return Err(RequestError::new(
                     response_code::SYSTEM_BUSY,
                     "the half messages are being read from the log",
                 ));
@@ -53,28 +57,32 @@ impl Putter<'_> {
         };
         let ended = self.store_decision(half, decision);
         match (&ended, decision) {
-            (Err(_), _) => table.take_back(undo),
-            (Ok(_), Decision::Commit) => count(&self.broker.node.metrics.committed),
+            (Err(_), _) => table.undo_finish(undo),
+            (Ok(_), TransactionDecision::Commit) => count(&self.broker.node.metrics.committed),
             (Ok(_), _) => count(&self.broker.node.metrics.rolled_back),
         }
         ended
     }
 
-    fn store_decision(&self, half: &HalfMessage<'_>, decision: Decision) -> Result<Ended, Refused> {
+    fn store_decision(
+        &self,
+        half: &HalfMessage<'_>,
+        decision: TransactionDecision,
+    ) -> Result<EndedTransaction, RequestError> {
         let broker = self.broker;
         let record = &half.record;
         let op_topic =
-            system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.put_refusal(&e))?;
-        let ops = Ops::new(half, Fate::Finished, 0);
+            system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
+        let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
         let properties = String::from_utf8_lossy(record.properties);
-        let seen = look(properties.as_bytes());
+        let seen = scan(properties.as_bytes());
         let mut messages: SmallVec<[InnerMessage<'_>; 4]> = SmallVec::new();
         let real_topic = match decision {
-            Decision::Commit => {
+            TransactionDecision::Commit => {
                 let topic = self.table.get(half.topic);
-                Some(topic.ok_or_else(|| Refused::topic_absent(half.topic))?)
+                Some(topic.ok_or_else(|| RequestError::topic_absent(half.topic))?)
             }
-            Decision::Rollback | Decision::Unknown => None,
+            TransactionDecision::Rollback | TransactionDecision::Unknown => None,
         };
         if let Some(topic) = real_topic {
             messages.push(InnerMessage {
@@ -87,7 +95,7 @@ impl Putter<'_> {
             });
         }
         ops.push(&mut messages, broker, &op_topic);
-        let appended = append_inner(broker, &messages).map_err(|e| self.put_refusal(&e))?;
+        let appended = append_inner(broker, &messages).map_err(|e| self.map_put_error(&e))?;
         if let (Some(topic), Some(stored)) = (real_topic, appended.records.first()) {
             let stats = &broker.node.stats;
             stats.put(topic.stats(stats), 1, stored.size.into());
@@ -97,9 +105,9 @@ impl Putter<'_> {
 
     /// The answer waits until the decision is as durable as a normal message. Its code never reports a missing slave:
     /// for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not the master.
-    fn ended(&self, no_wait: bool, end: u64) -> Ended {
+    fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
         let (level, _) = self.level(no_wait, end);
-        Ended { end, level }
+        EndedTransaction { end, level }
     }
 }
 
@@ -109,7 +117,7 @@ fn count(counter: &AtomicU64) {
 
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Move {
+pub(super) enum HalfMessageMove {
     /// To the end of the half queue, because its producer is asked. Contains how many times, including this one.
     Check(i32),
     /// To the end of the half queue, without asking. Needed if the message would soon be deleted with the oldest log
@@ -122,34 +130,34 @@ pub(super) enum Move {
 /// Appends copies of half messages at their new places, with op messages for the old ones. The result starts with one
 /// record for each copy.
 pub(super) fn move_half_messages(
-    broker: &State,
-    moves: &[(HalfMessage<'_>, Move)],
-) -> Result<Appended, PutError> {
+    broker: &BrokerState,
+    moves: &[(HalfMessage<'_>, HalfMessageMove)],
+) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let max_time_topic = match moves.iter().any(|(_, to)| *to == Move::GiveUp) {
+    let max_time_topic = match moves.iter().any(|(_, to)| *to == HalfMessageMove::GiveUp) {
         true => Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?),
         false => None,
     };
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
         .map(|(half, to)| match to {
-            Move::Check(times) => lossy(half.copied_properties(Some(*times))),
-            Move::Forward => lossy(half.copied_properties(None)),
-            Move::GiveUp => String::from_utf8_lossy(half.record.properties),
+            HalfMessageMove::Check(times) => lossy(half.copied_properties(Some(*times))),
+            HalfMessageMove::Forward => lossy(half.copied_properties(None)),
+            HalfMessageMove::GiveUp => String::from_utf8_lossy(half.record.properties),
         })
         .collect();
-    let ops: Vec<Ops> = moves
+    let ops: Vec<OpMessages> = moves
         .iter()
         .map(|(half, to)| match to {
-            Move::Check(times) => Ops::of_moved(half, *times),
-            Move::Forward | Move::GiveUp => Ops::of_moved(half, 0),
+            HalfMessageMove::Check(times) => OpMessages::of_moved(half, *times),
+            HalfMessageMove::Forward | HalfMessageMove::GiveUp => OpMessages::of_moved(half, 0),
         })
         .collect();
     let mut messages = Vec::with_capacity(moves.len() * 2);
     for ((half, to), properties) in moves.iter().zip(&properties) {
         let topic = match (to, &max_time_topic) {
-            (Move::GiveUp, Some(topic)) => topic,
+            (HalfMessageMove::GiveUp, Some(topic)) => topic,
             _ => &half_topic,
         };
         messages.push(copy_of(&half.record, topic, properties));
@@ -169,9 +177,12 @@ fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
 
 /// Puts a half message back to the end of the half queue, as if it had never been checked (RESUME_CHECK_HALF_MESSAGE).
 /// It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
-pub(crate) fn resume(broker: &State, record: RecordView<'_>) -> Result<Appended, Refused> {
+pub(crate) fn resume(
+    broker: &BrokerState,
+    record: RecordView<'_>,
+) -> Result<AppendResult, RequestError> {
     let refuse = |why: &str| {
-        Refused::system_error(format!(
+        RequestError::system_error(format!(
             "Put message back to {TRANS_HALF_TOPIC} failed: {why}"
         ))
     };
@@ -190,10 +201,10 @@ pub(crate) fn resume(broker: &State, record: RecordView<'_>) -> Result<Appended,
             .is_some()
     {
         true => match broker.half_messages.finish(half.offset, end) {
-            Finish::NoSuchMessage => return Err(refuse("it is no half message")),
-            Finish::Now(undo) => Some(undo),
-            Finish::Already => return Err(refuse("its transaction has ended")),
-            Finish::NotKnown => {
+            FinishHalfOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
+            FinishHalfOutcome::Now(undo) => Some(undo),
+            FinishHalfOutcome::Already => return Err(refuse("its transaction has ended")),
+            FinishHalfOutcome::NotKnown => {
                 return Err(refuse("the half messages are being read from the log"));
             }
         },
@@ -204,7 +215,7 @@ pub(crate) fn resume(broker: &State, record: RecordView<'_>) -> Result<Appended,
         let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
         let properties = lossy(half.resumed_properties());
         let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let ops = Ops::new(&half, Fate::Finished, 0);
+        let ops = OpMessages::new(&half, HalfMessageState::Finished, 0);
         if undo.is_some() {
             ops.push(&mut messages, broker, &op_topic);
         }
@@ -212,20 +223,20 @@ pub(crate) fn resume(broker: &State, record: RecordView<'_>) -> Result<Appended,
     };
     put().map_err(|error: PutError| {
         if let Some(undo) = undo {
-            broker.half_messages.take_back(undo);
+            broker.half_messages.undo_finish(undo);
         }
         refuse(&error.to_string())
     })
 }
 
 /// The op messages for one half message. There is one for each offset, because 4.9 reads only one offset from each.
-struct Ops {
+struct OpMessages {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
 }
 
-impl Ops {
-    fn new(half: &HalfMessage<'_>, fate: Fate, check_times: i32) -> Self {
+impl OpMessages {
+    fn new(half: &HalfMessage<'_>, fate: HalfMessageState, check_times: i32) -> Self {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.own.to_string());
         if half.offset.origin != half.offset.own {
@@ -241,7 +252,7 @@ impl Ops {
     /// Op message for a half message that was copied. It names only the last copy, so that a late answer for the
     /// original still counts.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
-        let mut ops = Self::new(half, Fate::Moved, check_times);
+        let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);
         ops
     }
@@ -249,7 +260,7 @@ impl Ops {
     fn push<'a>(
         &'a self,
         messages: &mut impl Extend<InnerMessage<'a>>,
-        broker: &State,
+        broker: &BrokerState,
         topic: &'a Topic,
     ) {
         messages.extend(self.bodies.iter().map(|body| InnerMessage {

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use protocol::message::{RecordView, set_property};
 use smallvec::SmallVec;
 use store::{
-    AppendPriority, Appended, ConsumeQueue, PutError, PutMessage, Store, TIMER_TOPIC, TagsCode,
+    AppendPriority, AppendResult, ConsumeQueue, MessageStore, PutError, PutMessage, TIMER_TOPIC,
+    TagsCode,
 };
 
-use super::properties::{look, tags_code};
+use super::properties::{scan, tags_code};
 use super::timers::{TimerRules, out_ms, set_target};
-use crate::State;
+use crate::BrokerState;
 use crate::topic::{SCHEDULE_TOPIC, Topic, perm};
 
 /// A message that the broker stores itself, with all its properties.
@@ -66,7 +67,11 @@ pub(super) fn copy_of<'a>(
 }
 
 /// A message that the broker writes for itself.
-pub(super) fn of_broker<'a>(broker: &State, topic: &'a Topic, body: &'a [u8]) -> InnerMessage<'a> {
+pub(super) fn of_broker<'a>(
+    broker: &BrokerState,
+    topic: &'a Topic,
+    body: &'a [u8],
+) -> InnerMessage<'a> {
     InnerMessage {
         topic,
         queue_id: 0,
@@ -84,13 +89,13 @@ pub(super) fn of_broker<'a>(broker: &State, topic: &'a Topic, body: &'a [u8]) ->
 
 /// Stores the message and waits until it is written. Blocks, so call it only from a thread that may block.
 pub(crate) fn put_message(
-    broker: &State,
+    broker: &BrokerState,
     message: &InnerMessage<'_>,
-) -> Result<Appended, PutError> {
+) -> Result<AppendResult, PutError> {
     if !broker.node.is_master() {
         return Err(PutError::Busy("this broker is not the master of its group"));
     }
-    let era = broker.acks.era();
+    let era = broker.acks.epoch();
     let appended = append_inner(broker, std::slice::from_ref(message))?;
     broker.store.drive();
     match broker.wait_written(appended.end, era) {
@@ -101,10 +106,10 @@ pub(crate) fn put_message(
 
 /// Appends either all messages or none. The caller must then write the log.
 pub(super) fn append_inner(
-    broker: &State,
+    broker: &BrokerState,
     messages: &[InnerMessage<'_>],
-) -> Result<Appended, PutError> {
-    let mut placed: SmallVec<[Placed<'_>; 4]> = SmallVec::new();
+) -> Result<AppendResult, PutError> {
+    let mut placed: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
     for message in messages {
         placed.push(place(broker, message)?);
     }
@@ -131,7 +136,7 @@ pub(super) fn append_inner(
 }
 
 /// The queue and the properties under which a message is stored.
-struct Placed<'a> {
+struct MessagePlacement<'a> {
     queue: Arc<ConsumeQueue>,
     properties: Cow<'a, [u8]>,
     tags_code: TagsCode,
@@ -139,8 +144,11 @@ struct Placed<'a> {
     keys: &'a str,
 }
 
-fn place<'a>(broker: &State, message: &InnerMessage<'a>) -> Result<Placed<'a>, PutError> {
-    let seen = look(message.properties.as_bytes());
+fn place<'a>(
+    broker: &BrokerState,
+    message: &InnerMessage<'a>,
+) -> Result<MessagePlacement<'a>, PutError> {
+    let seen = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let levels = broker.schedule.levels();
     let level = message.delay_level.min(levels.max());
@@ -177,7 +185,7 @@ fn place<'a>(broker: &State, message: &InnerMessage<'a>) -> Result<Placed<'a>, P
             ),
         }
     };
-    Ok(Placed {
+    Ok(MessagePlacement {
         queue,
         properties,
         tags_code,
@@ -188,10 +196,10 @@ fn place<'a>(broker: &State, message: &InnerMessage<'a>) -> Result<Placed<'a>, P
 
 /// Appends either all messages or none.
 pub(super) fn append(
-    store: &Store,
+    store: &MessageStore,
     priority: AppendPriority,
     messages: &[PutMessage<'_>],
-) -> Result<Appended, PutError> {
+) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {
         Err(PutError::Busy(_)) => {
             // The buffer may be full of messages of this same socket read. Write them and try once more.
@@ -203,13 +211,13 @@ pub(super) fn append(
 }
 
 /// Returns a topic that every broker creates at its start.
-pub(super) fn system_topic(broker: &State, name: &str) -> Result<Arc<Topic>, PutError> {
+pub(super) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topic = broker.metadata.topics.get(name);
     topic.ok_or(PutError::Busy("a system topic is missing"))
 }
 
 /// Returns a topic with one queue that the broker creates when it needs it. Creating it blocks.
-pub(super) fn own_topic(broker: &State, name: &str) -> Result<Arc<Topic>, PutError> {
+pub(super) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
     if let Some(topic) = topics.get(name) {
         return Ok(topic);
@@ -224,7 +232,7 @@ pub(super) fn own_topic(broker: &State, name: &str) -> Result<Arc<Topic>, PutErr
 }
 
 pub(super) fn queue_of<'t>(
-    broker: &State,
+    broker: &BrokerState,
     topic: &'t Topic,
     queue_id: i32,
 ) -> Result<&'t Arc<ConsumeQueue>, PutError> {

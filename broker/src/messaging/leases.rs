@@ -7,30 +7,34 @@
 use bytes::Bytes;
 use protocol::message::RecordView;
 use protocol::response_code;
-use store::{Appended, PutError};
+use store::{AppendResult, PutError};
 
 use super::inner::own_topic;
 use super::pop::append_leases;
-use crate::State;
-use crate::leases::queue::{BatchId, Change, Queue};
-use crate::leases::record::Writer;
-use crate::leases::{QueueId, Source};
-use crate::refused::Refused;
+use crate::BrokerState;
+use crate::leases::queue::{LeaseChange, PopBatchId, QueueLeases};
+use crate::leases::record::LeaseRecordWriter;
+use crate::leases::{PopQueueId, PopSource};
+use crate::request_error::RequestError;
 use crate::topic::LEASE_TOPIC;
 
 /// A message that a consumer has popped.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct LeasedMessageRef<'a> {
     pub(crate) group: &'a str,
     /// The original topic, also if the message comes from a retry topic.
     pub(crate) topic: &'a str,
-    pub(crate) queue: QueueId,
-    pub(crate) batch: BatchId,
+    pub(crate) queue: PopQueueId,
+    pub(crate) batch: PopBatchId,
     pub(crate) offset: i64,
 }
 
 /// Ends the lease of a message that was consumed. Returns false if the message is not on lease with this handle.
-pub(crate) fn acknowledge(broker: &State, claim: &Claim<'_>, writer: &mut Writer) -> bool {
+pub(crate) fn acknowledge(
+    broker: &BrokerState,
+    claim: &LeasedMessageRef<'_>,
+    writer: &mut LeaseRecordWriter,
+) -> bool {
     let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
         return false;
     };
@@ -58,11 +62,11 @@ pub(crate) fn acknowledge(broker: &State, claim: &Claim<'_>, writer: &mut Writer
 /// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not on lease with this
 /// handle.
 pub(crate) fn extend(
-    broker: &State,
-    claim: &Claim<'_>,
+    broker: &BrokerState,
+    claim: &LeasedMessageRef<'_>,
     invisible_ms: i64,
-    writer: &mut Writer,
-) -> Option<BatchId> {
+    writer: &mut LeaseRecordWriter,
+) -> Option<PopBatchId> {
     let consumption = broker.leases.find(claim.group, claim.topic)?;
     let mut book = consumption.lock()?;
     let leases = book.queues.get_mut(&claim.queue)?;
@@ -74,24 +78,28 @@ pub(crate) fn extend(
         writer.push(claim.group, claim.topic, claim.queue, change);
     }
     drop(book);
-    broker.leases.ends_at(until);
+    broker.leases.schedule_expiry(until);
     Some(id)
 }
 
 /// Whether the message is on lease with this handle.
-pub(crate) fn is_held(broker: &State, claim: &Claim<'_>) -> bool {
+pub(crate) fn is_held(broker: &BrokerState, claim: &LeasedMessageRef<'_>) -> bool {
     is(broker, claim, |leases| {
         leases.release(claim.batch, claim.offset).is_some()
     })
 }
 
 /// Whether a message that was on lease was acknowledged.
-pub(crate) fn is_acknowledged(broker: &State, claim: &Claim<'_>) -> bool {
+pub(crate) fn is_acknowledged(broker: &BrokerState, claim: &LeasedMessageRef<'_>) -> bool {
     is(broker, claim, |leases| leases.has_ended(claim.offset))
 }
 
 /// Whether this is so for the queue of the message. It is not if nobody has popped from there.
-fn is(broker: &State, claim: &Claim<'_>, so: impl FnOnce(&Queue) -> bool) -> bool {
+fn is(
+    broker: &BrokerState,
+    claim: &LeasedMessageRef<'_>,
+    so: impl FnOnce(&QueueLeases) -> bool,
+) -> bool {
     let Some(consumption) = broker.leases.find(claim.group, claim.topic) else {
         return false;
     };
@@ -102,12 +110,12 @@ fn is(broker: &State, claim: &Claim<'_>, so: impl FnOnce(&Queue) -> bool) -> boo
 
 /// Puts what is left of a batch on lease for this time from now on. Its handles stay valid. Returns false if nothing is left.
 pub(crate) fn renew(
-    broker: &State,
+    broker: &BrokerState,
     group: &str,
     topic: &str,
-    (queue, batch): (QueueId, BatchId),
+    (queue, batch): (PopQueueId, PopBatchId),
     invisible_ms: i64,
-    writer: &mut Writer,
+    writer: &mut LeaseRecordWriter,
 ) -> bool {
     let Some(consumption) = broker.leases.find(group, topic) else {
         return false;
@@ -125,24 +133,24 @@ pub(crate) fn renew(
     leases.apply(&change);
     writer.push(group, topic, queue, &change);
     drop(book);
-    broker.leases.ends_at(until);
+    broker.leases.schedule_expiry(until);
     true
 }
 
 /// Begins a queue again at another offset, because it was reset.
 pub(super) fn restart(
-    broker: &State,
+    broker: &BrokerState,
     group: &str,
     topic: &str,
-    (id, leases): (QueueId, &mut Queue),
+    (id, leases): (PopQueueId, &mut QueueLeases),
     next: i64,
 ) {
     if leases.is_idle() && leases.next() == next {
         return;
     }
-    let change = Change::Restarted { next };
+    let change = LeaseChange::Restarted { next };
     leases.apply(&change);
-    let mut writer = Writer::default();
+    let mut writer = LeaseRecordWriter::default();
     writer.push(group, topic, id, &change);
     if let Err(error) = store(broker, &mut writer) {
         tracing::warn!(group, topic, %error, "a reset offset is lost if the broker stops now");
@@ -151,12 +159,12 @@ pub(super) fn restart(
 
 /// The offset of a queue was reset by a request. Without this, the old leases would come back after a restart, if no
 /// consumer pops before.
-pub(crate) fn reset(broker: &State, group: &str, topic: &str, queue_id: i32, next: i64) {
+pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
     let Some(consumption) = broker.leases.find(group, topic) else {
         return;
     };
-    let id = QueueId {
-        source: Source::Topic,
+    let id = PopQueueId {
+        source: PopSource::Topic,
         id: queue_id,
     };
     if let Some(mut book) = consumption.lock()
@@ -168,11 +176,11 @@ pub(crate) fn reset(broker: &State, group: &str, topic: &str, queue_id: i32, nex
 }
 
 /// Ends all leases of a group whose offsets are deleted. They would commit the old offsets again.
-pub(crate) fn clear_group(broker: &State, deleted: &str) -> Result<(), PutError> {
-    let mut writer = Writer::default();
+pub(crate) fn clear_group(broker: &BrokerState, deleted: &str) -> Result<(), PutError> {
+    let mut writer = LeaseRecordWriter::default();
     broker.leases.remove_queues(|group, topic, id| {
         if group == deleted {
-            writer.push(group, topic, id, &Change::CLEARED);
+            writer.push(group, topic, id, &LeaseChange::CLEARED);
         }
         group == deleted
     });
@@ -182,14 +190,23 @@ pub(crate) fn clear_group(broker: &State, deleted: &str) -> Result<(), PutError>
 }
 
 /// Commits the offset of the first message that is not acknowledged.
-pub(super) fn commit(broker: &State, group: &str, topic: &str, id: QueueId, leases: &Queue) {
+pub(super) fn commit(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    id: PopQueueId,
+    leases: &QueueLeases,
+) {
     let stored = id.source.topic(group, topic);
     let offsets = &broker.metadata.offsets;
-    offsets.advance(group, &stored, id.id, leases.floor());
+    offsets.advance(group, &stored, id.id, leases.committable_offset());
 }
 
 /// Appends the collected changes. The caller must write the log. Returns `None` if there are no changes.
-pub(crate) fn store(broker: &State, writer: &mut Writer) -> Result<Option<Appended>, PutError> {
+pub(crate) fn store(
+    broker: &BrokerState,
+    writer: &mut LeaseRecordWriter,
+) -> Result<Option<AppendResult>, PutError> {
     if writer.is_empty() {
         return Ok(None);
     }
@@ -198,17 +215,22 @@ pub(crate) fn store(broker: &State, writer: &mut Writer) -> Result<Option<Append
 }
 
 /// The answer if leases cannot be stored.
-pub(crate) fn refusal(error: &PutError) -> Refused {
+pub(crate) fn refusal(error: &PutError) -> RequestError {
     let code = match error {
         PutError::Busy(_) => response_code::SYSTEM_BUSY,
         PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,
         _ => response_code::SYSTEM_ERROR,
     };
-    Refused::new(code, format!("the lease cannot be stored: {error}"))
+    RequestError::new(code, format!("the lease cannot be stored: {error}"))
 }
 
 /// The record at an offset of a queue. May read from disk.
-pub(crate) fn record_at(broker: &State, topic: &str, queue_id: i32, offset: i64) -> Option<Bytes> {
+pub(crate) fn record_at(
+    broker: &BrokerState,
+    topic: &str,
+    queue_id: i32,
+    offset: i64,
+) -> Option<Bytes> {
     let units = broker.store.query_consume_queue(topic, queue_id, offset, 1);
     let (phy_offset, ..) = *units.first()?;
     let bytes = broker.store.record_at(u64::try_from(phy_offset).ok()?)?;

@@ -1,9 +1,10 @@
-//! The rules for sends and pulls, and the batching of their writes and answers ([`turn`]). Functions here return data,
+//! The rules for sends and pulls, and the batching of their writes and answers ([`group_commit`]). Functions here return data,
 //! not frames, with two exceptions for speed: answers to sends are written from a prepared template, and pulls copy
 //! messages directly into their answer.
 
 mod checkpoints;
 pub(crate) mod compaction;
+pub mod group_commit;
 pub(crate) mod half_queue;
 pub(crate) mod inner;
 pub(crate) mod leases;
@@ -17,5 +18,4 @@ pub(crate) mod subscription;
 pub(crate) mod timers;
 pub(crate) mod transaction_check;
 pub(crate) mod transactions;
-pub mod turn;
 pub(crate) mod worker;

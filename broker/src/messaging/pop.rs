@@ -12,33 +12,35 @@ use bytes::BytesMut;
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
-    AppendPriority, Appended, ConsumeQueue, GetOutcome, GetRequest, GetResult, GetStatus, PutError,
-    PutMessage, TagsCode,
+    AppendPriority, AppendResult, ConsumeQueue, GetMessageOutcome, GetMessageRequest,
+    GetMessageResult, GetMessageStatus, PutError, PutMessage, TagsCode,
 };
 use tokio::sync::oneshot;
 
 use super::inner::{append, own_topic, queue_of};
 use super::leases;
 use super::put::busy;
-use super::revive::Redelivery;
-use crate::State;
-use crate::filter::Filter;
-use crate::leases::queue::{BatchId, Change, MAX_BATCH, Order, Queue, Turn};
-use crate::leases::record::Writer;
-use crate::leases::{Book, Consumption, QueueId, Source};
-use crate::longpolling::{WaitingPop, Wanted};
-use crate::refused::Refused;
+use super::revive::PopRedelivery;
+use crate::BrokerState;
+use crate::filter::SubscriptionFilter;
+use crate::leases::queue::{
+    LeaseChange, MAX_BATCH, OrderedBatchInfo, OrderedPopDecision, PopBatchId, QueueLeases,
+};
+use crate::leases::record::LeaseRecordWriter;
+use crate::leases::{GroupTopicLeases, LeaseQueues, PopQueueId, PopSource};
+use crate::longpolling::{PopInterest, SuspendedPopGuard};
+use crate::request_error::RequestError;
 use crate::topic::{LEASE_TOPIC, Topic};
 
 /// Most bytes of messages in one answer. A single message may be longer.
 const MAX_BYTES: usize = 1 << 20;
 /// A pop looks for messages for at least this time, also if its consumer does not wait for new ones.
-const SEARCH: Duration = Duration::from_secs(1);
+const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
 /// One in so many pops begins with the messages that are handed out again; the others read them last (upstream
 /// `popFromRetryProbability` 20).
 const RETRIES_FIRST: u32 = 5;
 /// A message that could not be sent to its consumer is free after this time.
-const GIVEN_BACK_AFTER: Duration = Duration::from_secs(1);
+const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// A checked pop.
 pub(crate) struct PopJob {
@@ -49,7 +51,7 @@ pub(crate) struct PopJob {
     pub(crate) max_count: usize,
     /// How long nobody else gets the messages.
     pub(crate) invisible_ms: i64,
-    pub(crate) filter: Filter,
+    pub(crate) filter: SubscriptionFilter,
     /// Where a group begins that is new: at the last message, or at the first.
     pub(crate) from_last: bool,
     /// Set if the group consumes in order. The text identifies this attempt of the consumer, and may be empty.
@@ -60,24 +62,24 @@ pub(crate) struct PopJob {
 
 /// Messages for one consumer.
 #[derive(Debug)]
-pub(crate) struct Popped {
+pub(crate) struct PopResult {
     pub(crate) pop_time: i64,
     /// Number of messages that are left.
     pub(crate) rest: i64,
-    pub(crate) parts: SmallVec<[Part; 4]>,
+    pub(crate) parts: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
     /// End of the leases in the log. The answer waits until the log is written up to here.
     pub(crate) end: u64,
-    /// The value of `AckTable::era` before the leases were appended.
+    /// The value of `AckTable::epoch` before the leases were appended.
     pub(crate) era: u64,
 }
 
 /// The messages from one queue.
 #[derive(Debug)]
-pub(crate) struct Part {
-    pub(crate) queue: QueueId,
-    pub(crate) batch: BatchId,
+pub(crate) struct PoppedQueueBatch {
+    pub(crate) queue: PopQueueId,
+    pub(crate) batch: PopBatchId,
     pub(crate) offsets: Vec<i64>,
     /// In an ordered queue: how many times each message was handed out before.
     pub(crate) repeats: Box<[u16]>,
@@ -87,54 +89,54 @@ pub(crate) struct Part {
 
 /// The result of one look at the queues.
 #[derive(Debug)]
-pub(crate) enum Attempt {
-    Popped(Box<Popped>),
+pub(crate) enum PopAttempt {
+    Popped(Box<PopResult>),
     Nothing,
     /// Nothing that the consumer wants was found so far, but there are more messages.
     More,
     /// This queue must be read from disk.
-    Disk(QueueId),
-    Refused(Refused),
+    Disk(PopQueueId),
+    Refused(RequestError),
 }
 
 /// Why a pop ends without messages.
 #[derive(Debug)]
-pub(crate) enum Empty {
+pub(crate) enum EmptyPopReason {
     /// There were none until the deadline.
     Nothing,
     /// Too many pops are waiting.
     TooMany,
-    Refused(Refused),
+    Refused(RequestError),
 }
 
 /// Hands out messages, or waits for them until the deadline. Ends early if the consumer has gone.
 pub(crate) async fn pop(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     job: &Arc<PopJob>,
     deadline: Instant,
     is_there: impl Fn() -> bool,
-) -> Result<Popped, Empty> {
+) -> Result<PopResult, EmptyPopReason> {
     let mut is_last = false;
-    let search_until = deadline.max(Instant::now() + SEARCH);
-    let mut waiting = register(broker, job).ok_or(Empty::TooMany)?;
+    let search_until = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+    let mut waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
     loop {
-        let known = tokio::time::timeout_at(search_until.into(), broker.leases.known()).await;
+        let known = tokio::time::timeout_at(search_until.into(), broker.leases.wait_loaded()).await;
         if known.is_err() || !is_there() {
-            return Err(Empty::Nothing);
+            return Err(EmptyPopReason::Nothing);
         }
         let found = match attempt(broker, job) {
-            Attempt::Disk(queue) => on_disk(broker, job, queue).await,
+            PopAttempt::Disk(queue) => on_disk(broker, job, queue).await,
             found => found,
         };
         match found {
-            Attempt::Popped(popped) => return Ok(*popped),
-            Attempt::Refused(refused) => return Err(Empty::Refused(refused)),
-            Attempt::Nothing if is_last => return Err(Empty::Nothing),
-            Attempt::Nothing => {}
-            Attempt::More | Attempt::Disk(_) if Instant::now() >= search_until => {
-                return Err(Empty::Nothing);
+            PopAttempt::Popped(popped) => return Ok(*popped),
+            PopAttempt::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
+            PopAttempt::Nothing if is_last => return Err(EmptyPopReason::Nothing),
+            PopAttempt::Nothing => {}
+            PopAttempt::More | PopAttempt::Disk(_) if Instant::now() >= search_until => {
+                return Err(EmptyPopReason::Nothing);
             }
-            Attempt::More | Attempt::Disk(_) => {
+            PopAttempt::More | PopAttempt::Disk(_) => {
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -142,13 +144,13 @@ pub(crate) async fn pop(
         // After the deadline there is one more attempt, because a message may have arrived at the same moment.
         let woken = tokio::time::timeout_at(deadline.into(), waiting.woken()).await;
         is_last = woken.is_err();
-        waiting.tries_again();
-        waiting = register(broker, job).ok_or(Empty::TooMany)?;
+        waiting.consume_wakeup();
+        waiting = register(broker, job).ok_or(EmptyPopReason::TooMany)?;
     }
 }
 
-fn register<'a>(broker: &'a State, job: &PopJob) -> Option<WaitingPop<'a>> {
-    broker.held.register_pop(Wanted {
+fn register<'a>(broker: &'a BrokerState, job: &PopJob) -> Option<SuspendedPopGuard<'a>> {
+    broker.held.register_pop(PopInterest {
         group: job.group.clone(),
         topic: job.topic.name().into(),
         queue_id: job.queue_id,
@@ -157,28 +159,28 @@ fn register<'a>(broker: &'a State, job: &PopJob) -> Option<WaitingPop<'a>> {
     })
 }
 
-async fn on_disk(broker: &Arc<State>, job: &Arc<PopJob>, queue: QueueId) -> Attempt {
+async fn on_disk(broker: &Arc<BrokerState>, job: &Arc<PopJob>, queue: PopQueueId) -> PopAttempt {
     let (found, result) = oneshot::channel();
     let (state, popping) = (Arc::clone(broker), Arc::clone(job));
     let taken = broker.pools.cold_reads.run(move || {
         let attempt = attempt_with_disk(&state, &popping, queue);
-        if let Err(Attempt::Popped(popped)) = found.send(attempt) {
-            give_back(&state, &popping, &popped);
+        if let Err(PopAttempt::Popped(popped)) = found.send(attempt) {
+            release_undelivered(&state, &popping, &popped);
         }
     });
     match taken {
-        true => result.await.unwrap_or(Attempt::Nothing),
-        false => Attempt::Refused(busy()),
+        true => result.await.unwrap_or(PopAttempt::Nothing),
+        false => PopAttempt::Refused(busy()),
     }
 }
 
 /// Frees messages soon, because their consumer has gone.
-pub(crate) fn give_back(broker: &State, job: &PopJob, popped: &Popped) {
-    let mut writer = Writer::default();
-    let after = i64::try_from(GIVEN_BACK_AFTER.as_millis()).unwrap_or(0);
+pub(crate) fn release_undelivered(broker: &BrokerState, job: &PopJob, popped: &PopResult) {
+    let mut writer = LeaseRecordWriter::default();
+    let after = i64::try_from(UNDELIVERED_RELEASE_DELAY.as_millis()).unwrap_or(0);
     for part in &popped.parts {
         for offset in &part.offsets {
-            let claim = leases::Claim {
+            let claim = leases::LeasedMessageRef {
                 group: &job.group,
                 topic: job.topic.name(),
                 queue: part.queue,
@@ -194,37 +196,37 @@ pub(crate) fn give_back(broker: &State, job: &PopJob, popped: &Popped) {
 }
 
 /// Looks for messages in memory and hands them out.
-pub(crate) fn attempt(broker: &Arc<State>, job: &PopJob) -> Attempt {
-    if !broker.leases.is_known() || broker.leases.is_full() {
-        return Attempt::Nothing;
+pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
+    if !broker.leases.is_loaded() || broker.leases.is_full() {
+        return PopAttempt::Nothing;
     }
     let consumption = broker.leases.open(&job.group, job.topic.name());
     let Some(mut book) = consumption.lock() else {
-        return Attempt::Nothing;
+        return PopAttempt::Nothing;
     };
     let Some(lease_topic) = broker.metadata.topics.get(LEASE_TOPIC) else {
         // It is created there.
         let id = job.queue_id.unwrap_or(0);
-        let source = Source::Topic;
-        return Attempt::Disk(QueueId { source, id });
+        let source = PopSource::Topic;
+        return PopAttempt::Disk(PopQueueId { source, id });
     };
     book.asked = Some(broker.node.clock.monotonic());
-    let mut hand = Hand::new(broker, job);
-    let turn = broker.leases.next_turn();
+    let mut hand = PopCollector::new(broker, job);
+    let turn = broker.leases.next_round_robin();
     let highest_first = job.queue_id.is_none() && reads_by_priority(broker, job, turn);
     'sources: for (source, topic) in sources(broker, job, turn, highest_first) {
         let queues = topic.config.read_queue_nums.max(0);
-        let only = job.queue_id.filter(|_| source == Source::Topic);
+        let only = job.queue_id.filter(|_| source == PopSource::Topic);
         let first = only.unwrap_or_else(|| i32::try_from(turn % 65_536).unwrap_or(0));
         for at in 0..only.map_or(queues, |_| 1.min(queues)) {
             if hand.is_full() {
                 break 'sources;
             }
-            let id = match highest_first && source == Source::Topic {
+            let id = match highest_first && source == PopSource::Topic {
                 true => queues - 1 - at,
                 false => (first + at) % queues,
             };
-            let queue_id = QueueId { source, id };
+            let queue_id = PopQueueId { source, id };
             if book.being_read.contains(&queue_id) {
                 book.missed = true;
                 continue;
@@ -234,7 +236,7 @@ pub(crate) fn attempt(broker: &Arc<State>, job: &PopJob) -> Attempt {
             };
             if !hand.read(&mut book, queue_id, &topic, queue) {
                 if hand.parts.is_empty() {
-                    return Attempt::Disk(queue_id);
+                    return PopAttempt::Disk(queue_id);
                 }
                 break 'sources;
             }
@@ -245,7 +247,7 @@ pub(crate) fn attempt(broker: &Arc<State>, job: &PopJob) -> Attempt {
 
 /// Whether this pop begins with the highest queue, which has the messages with the highest priority. `priority.factor` of the group
 /// is the share of such pops in percent.
-fn reads_by_priority(broker: &State, job: &PopJob, turn: u32) -> bool {
+fn reads_by_priority(broker: &BrokerState, job: &PopJob, turn: u32) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &job.topic.config.attributes;
     if attributes.get("message.type").map(String::as_str) != Some("PRIORITY") {
@@ -258,19 +260,19 @@ fn reads_by_priority(broker: &State, job: &PopJob, turn: u32) -> bool {
 
 /// The topics from which the group pops: this one, and the retry topics for it that exist.
 fn sources(
-    broker: &State,
+    broker: &BrokerState,
     job: &PopJob,
     turn: u32,
     retries_last: bool,
-) -> SmallVec<[(Source, Arc<Topic>); 3]> {
+) -> SmallVec<[(PopSource, Arc<Topic>); 3]> {
     let topics = broker.metadata.topics.table();
     let mut found = SmallVec::new();
     // The topic may have been deleted or created again while the pop was waiting.
     let Some(topic) = topics.get(job.topic.name()) else {
         return found;
     };
-    found.push((Source::Topic, Arc::clone(topic)));
-    for source in [Source::Retry, Source::RetryV2] {
+    found.push((PopSource::Topic, Arc::clone(topic)));
+    for source in [PopSource::Retry, PopSource::RetryV2] {
         if let Some(topic) = topics.get(&source.topic(&job.group, job.topic.name())) {
             found.push((source, Arc::clone(topic)));
         }
@@ -282,13 +284,13 @@ fn sources(
 }
 
 /// Removes the mark that a queue is being read, also after a panic.
-struct BeingRead<'a> {
-    broker: &'a State,
-    consumption: &'a Consumption,
-    queue: QueueId,
+struct QueueReadGuard<'a> {
+    broker: &'a BrokerState,
+    consumption: &'a GroupTopicLeases,
+    queue: PopQueueId,
 }
 
-impl Drop for BeingRead<'_> {
+impl Drop for QueueReadGuard<'_> {
     fn drop(&mut self) {
         let Some(mut book) = self.consumption.lock() else {
             return;
@@ -296,33 +298,33 @@ impl Drop for BeingRead<'_> {
         book.being_read.remove(&self.queue);
         if std::mem::take(&mut book.missed) {
             drop(book);
-            let Consumption { topic, group, .. } = self.consumption;
+            let GroupTopicLeases { topic, group, .. } = self.consumption;
             self.broker.held.wake_pop(topic, group);
         }
     }
 }
 
-/// Looks for messages in one queue, also on disk, and hands them out. It never returns [`Attempt::Nothing`] for a queue
+/// Looks for messages in one queue, also on disk, and hands them out. It never returns [`PopAttempt::Nothing`] for a queue
 /// without messages, because there are other queues. Blocks.
-fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> Attempt {
+fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueueId) -> PopAttempt {
     let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none();
     let lease_topic = match own_topic(broker, LEASE_TOPIC) {
-        Ok(_) if is_new => return Attempt::More,
+        Ok(_) if is_new => return PopAttempt::More,
         Ok(topic) => topic,
-        Err(error) => return Attempt::Refused(leases::refusal(&error)),
+        Err(error) => return PopAttempt::Refused(leases::refusal(&error)),
     };
     let name = queue_id.source.topic(&job.group, job.topic.name());
     let Some(topic) = broker.metadata.topics.get(&name) else {
-        return Attempt::Nothing;
+        return PopAttempt::Nothing;
     };
     let Some(Ok(queue)) = topic.queue(&broker.store, queue_id.id) else {
-        return Attempt::Nothing;
+        return PopAttempt::Nothing;
     };
     let offsets = &broker.metadata.offsets;
     let is_first_pop = offsets.query(&job.group, &name, queue_id.id).is_none();
     let first = is_first_pop.then(|| first_offset(broker, job, queue_id, queue));
     let consumption = broker.leases.open(&job.group, job.topic.name());
-    let mut hand = Hand::new(broker, job);
+    let mut hand = PopCollector::new(broker, job);
     let max_retries = broker
         .metadata
         .groups
@@ -330,7 +332,7 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
         .map_or(i32::MAX, |group| group.retry_max_times);
     let (from, turn) = {
         let Some(mut book) = consumption.lock() else {
-            return Attempt::Nothing;
+            return PopAttempt::Nothing;
         };
         // A deletion takes this lock after it has changed the table, and removes offsets
         // afterwards.
@@ -340,7 +342,7 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
             .get(&name)
             .is_some_and(|current| Arc::ptr_eq(&current, &topic))
         {
-            return Attempt::More;
+            return PopAttempt::More;
         }
         if let Some(first) = first
             && offsets.query(&job.group, &name, queue_id.id).is_none()
@@ -348,42 +350,42 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
             offsets.commit(&job.group, &name, queue_id.id, first);
         }
         let Some(leases) = hand.position(&mut book, queue_id, &topic, queue) else {
-            return Attempt::More;
+            return PopAttempt::More;
         };
         let from = leases.next();
         let turn = hand.turn(leases);
-        if matches!(turn, Turn::Again(_)) {
+        if matches!(turn, OrderedPopDecision::Again(_)) {
             let exhausted: Vec<_> = leases
                 .exhausted(hand.pop_time, max_retries)
                 .map(|(batch, offsets)| (queue_id, batch, offsets))
                 .collect();
             if !exhausted.is_empty() {
                 drop(book);
-                let dead_letters = Redelivery {
+                let dead_letters = PopRedelivery {
                     broker,
                     consumption: &consumption,
                     retries_in_place: max_retries,
                 };
                 let moved = dead_letters.run(&exhausted);
-                broker.leases.ring();
+                broker.leases.wake_reviver();
                 return moved.map_or_else(
-                    |error| Attempt::Refused(leases::refusal(&error)),
-                    |()| Attempt::More,
+                    |error| PopAttempt::Refused(leases::refusal(&error)),
+                    |()| PopAttempt::More,
                 );
             }
         }
-        if turn == Turn::Taken || !book.being_read.insert(queue_id) {
-            return Attempt::More;
+        if turn == OrderedPopDecision::Taken || !book.being_read.insert(queue_id) {
+            return PopAttempt::More;
         }
         (from, turn)
     };
-    let being_read = BeingRead {
+    let being_read = QueueReadGuard {
         broker,
         consumption: &consumption,
         queue: queue_id,
     };
     let (mut again, mut result) = (Vec::new(), None);
-    if let Turn::Again(messages) = &turn {
+    if let OrderedPopDecision::Again(messages) = &turn {
         again = hand.read_again(&name, queue_id.id, messages);
     } else {
         let mut records = BytesMut::new();
@@ -392,22 +394,22 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
         hand.records = records;
     }
     let Some(mut book) = consumption.lock() else {
-        return Attempt::Nothing;
+        return PopAttempt::Nothing;
     };
-    let is_same = |leases: &&mut Queue| leases.next() == from && hand.turn(leases) == turn;
+    let is_same = |leases: &&mut QueueLeases| leases.next() == from && hand.turn(leases) == turn;
     let Some(leases) = book.queues.get_mut(&queue_id).filter(is_same) else {
         // The offset was reset meanwhile, or a message was acknowledged.
         drop(book);
-        return Attempt::More;
+        return PopAttempt::More;
     };
     match result {
-        Some(result) if result.status == GetStatus::ServiceNotAvailable => {
+        Some(result) if result.status == GetMessageStatus::ServiceNotAvailable => {
             drop(book);
-            return Attempt::Nothing;
+            return PopAttempt::Nothing;
         }
         Some(result) => hand.take(&mut book, queue_id, queue, &result, 0),
         None => {
-            if let Turn::Again(messages) = &turn {
+            if let OrderedPopDecision::Again(messages) = &turn {
                 let is_gone = |offset: &i64| !again.iter().any(|(found, _)| found == offset);
                 let offsets = messages
                     .iter()
@@ -424,15 +426,15 @@ fn attempt_with_disk(broker: &Arc<State>, job: &PopJob, queue_id: QueueId) -> At
     drop(book);
     drop(being_read);
     match attempt {
-        Attempt::Nothing => Attempt::More,
+        PopAttempt::Nothing => PopAttempt::More,
         attempt => attempt,
     }
 }
 
 /// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read from disk.
-fn first_offset(broker: &State, job: &PopJob, id: QueueId, queue: &ConsumeQueue) -> i64 {
+fn first_offset(broker: &BrokerState, job: &PopJob, id: PopQueueId, queue: &ConsumeQueue) -> i64 {
     let (min, max) = (queue.min_offset(), queue.max_offset());
-    if min >= max || id.source != Source::Topic || !job.from_last {
+    if min >= max || id.source != PopSource::Topic || !job.from_last {
         return min.min(max);
     }
     // If the queue is young, the consumer was probably started before its first message.
@@ -444,22 +446,22 @@ fn first_offset(broker: &State, job: &PopJob, id: QueueId, queue: &ConsumeQueue)
 }
 
 /// What was found for one pop so far.
-struct Hand<'a> {
-    broker: &'a State,
+struct PopCollector<'a> {
+    broker: &'a BrokerState,
     job: &'a PopJob,
     pop_time: i64,
     records: BytesMut,
-    parts: SmallVec<[Part; 4]>,
-    changes: SmallVec<[(QueueId, Change); 4]>,
-    writer: Writer,
+    parts: SmallVec<[PoppedQueueBatch; 4]>,
+    changes: SmallVec<[(PopQueueId, LeaseChange); 4]>,
+    writer: LeaseRecordWriter,
     count: usize,
     rest: i64,
     /// A queue has messages that were not looked at.
     has_more: bool,
 }
 
-impl<'a> Hand<'a> {
-    fn new(broker: &'a State, job: &'a PopJob) -> Self {
+impl<'a> PopCollector<'a> {
+    fn new(broker: &'a BrokerState, job: &'a PopJob) -> Self {
         Self {
             broker,
             job,
@@ -467,7 +469,7 @@ impl<'a> Hand<'a> {
             records: BytesMut::new(),
             parts: SmallVec::new(),
             changes: SmallVec::new(),
-            writer: Writer::default(),
+            writer: LeaseRecordWriter::default(),
             count: 0,
             rest: 0,
             has_more: false,
@@ -482,16 +484,16 @@ impl<'a> Hand<'a> {
         self.pop_time.saturating_add(self.job.invisible_ms)
     }
 
-    fn turn(&self, leases: &Queue) -> Turn {
+    fn turn(&self, leases: &QueueLeases) -> OrderedPopDecision {
         match &self.job.attempt {
-            Some(attempt) => leases.turn(attempt, self.pop_time),
-            None => Turn::Next(leases.next()),
+            Some(attempt) => leases.next_ordered(attempt, self.pop_time),
+            None => OrderedPopDecision::Next(leases.next()),
         }
     }
 
-    fn request<'r>(&'r self, name: &'r str, id: QueueId, offset: i64) -> GetRequest<'r> {
+    fn request<'r>(&'r self, name: &'r str, id: PopQueueId, offset: i64) -> GetMessageRequest<'r> {
         let rest = self.job.max_count.min(MAX_BATCH) - self.count;
-        GetRequest {
+        GetMessageRequest {
             topic: name,
             queue_id: id.id,
             offset,
@@ -499,7 +501,9 @@ impl<'a> Hand<'a> {
             max_bytes: MAX_BYTES.saturating_sub(self.records.len()),
             // As in upstream, retries are filtered by tags but not by SQL92.
             filter: match &self.job.filter {
-                Filter::Sql(_) if id.source != Source::Topic => store::Filter::All,
+                SubscriptionFilter::Sql(_) if id.source != PopSource::Topic => {
+                    store::MessageFilter::All
+                }
                 filter => filter.as_filter(),
             },
         }
@@ -509,11 +513,11 @@ impl<'a> Hand<'a> {
     /// from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
-        book: &'b mut Book,
-        id: QueueId,
+        book: &'b mut LeaseQueues,
+        id: PopQueueId,
         topic: &Topic,
         queue: &ConsumeQueue,
-    ) -> Option<&'b mut Queue> {
+    ) -> Option<&'b mut QueueLeases> {
         let offsets = &self.broker.metadata.offsets;
         let group = &*self.job.group;
         let (reset, mut committed) = offsets.position(group, topic.name(), id.id);
@@ -527,7 +531,8 @@ impl<'a> Hand<'a> {
                 next,
             );
         }
-        let needs_disk = self.job.from_last && id.source == Source::Topic && queue.max_offset() > 0;
+        let needs_disk =
+            self.job.from_last && id.source == PopSource::Topic && queue.max_offset() > 0;
         if committed.is_none() && !needs_disk {
             let first = first_offset(self.broker, self.job, id, queue);
             offsets.commit(group, topic.name(), id.id, first);
@@ -537,13 +542,13 @@ impl<'a> Hand<'a> {
         let leases = book
             .queues
             .entry(id)
-            .or_insert_with(|| Queue::new(committed));
-        if committed > leases.floor() {
+            .or_insert_with(|| QueueLeases::new(committed));
+        if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
         if self.job.attempt.is_none() && leases.is_ordered() {
             leases.forget_order();
-            self.broker.leases.ring();
+            self.broker.leases.wake_reviver();
         }
         Some(leases)
     }
@@ -551,8 +556,8 @@ impl<'a> Hand<'a> {
     /// Reads the next messages of a queue from memory. Returns false if they are on disk.
     fn read(
         &mut self,
-        book: &mut Book,
-        id: QueueId,
+        book: &mut LeaseQueues,
+        id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> bool {
@@ -561,9 +566,9 @@ impl<'a> Hand<'a> {
         };
         let from = leases.next();
         match self.turn(leases) {
-            Turn::Next(_) => {}
-            Turn::Taken => return true,
-            Turn::Again(_) => return false,
+            OrderedPopDecision::Next(_) => {}
+            OrderedPopDecision::Taken => return true,
+            OrderedPopDecision::Again(_) => return false,
         }
         if from == queue.max_offset() {
             return true;
@@ -577,11 +582,11 @@ impl<'a> Hand<'a> {
         };
         self.records = records;
         match outcome {
-            GetOutcome::Cold => {
+            GetMessageOutcome::Cold => {
                 self.records.truncate(start);
                 false
             }
-            GetOutcome::Done(result) => {
+            GetMessageOutcome::Done(result) => {
                 self.take(book, id, queue, &result, start);
                 true
             }
@@ -608,23 +613,23 @@ impl<'a> Hand<'a> {
     /// Prepares the leases for what was read from a queue. The records begin at `start`.
     fn take(
         &mut self,
-        book: &mut Book,
-        id: QueueId,
+        book: &mut LeaseQueues,
+        id: PopQueueId,
         queue: &ConsumeQueue,
-        result: &GetResult,
+        result: &GetMessageResult,
         start: usize,
     ) {
         let next = match result.status {
-            GetStatus::Found
-            | GetStatus::NoMatchedMessage
-            | GetStatus::MessageWasRemoving
-            | GetStatus::OffsetFoundNull
-            | GetStatus::OffsetTooSmall => result.next_begin_offset,
+            GetMessageStatus::Found
+            | GetMessageStatus::NoMatchedMessage
+            | GetMessageStatus::MessageWasRemoving
+            | GetMessageStatus::OffsetFoundNull
+            | GetMessageStatus::OffsetTooSmall => result.next_begin_offset,
             _ => return,
         };
         let found = records(&self.records[start..]).map_while(Result::ok);
         let offsets: Vec<i64> = found.map(|record| record.queue_offset).collect();
-        let order = self.job.attempt.as_ref().map(|attempt| Order {
+        let order = self.job.attempt.as_ref().map(|attempt| OrderedBatchInfo {
             attempt: attempt.clone(),
             repeats: Box::default(),
         });
@@ -650,13 +655,13 @@ impl<'a> Hand<'a> {
         self.add(id, change, offsets, Box::default(), start);
     }
 
-    fn take_again(&mut self, book: &mut Book, id: QueueId, messages: &[(i64, u16)]) {
+    fn take_again(&mut self, book: &mut LeaseQueues, id: PopQueueId, messages: &[(i64, u16)]) {
         let Some(leases) = book.queues.get(&id) else {
             return;
         };
         let offsets: Vec<i64> = messages.iter().map(|(offset, _)| *offset).collect();
         let repeats: Box<[u16]> = messages.iter().map(|(_, repeats)| *repeats).collect();
-        let order = Order {
+        let order = OrderedBatchInfo {
             attempt: self.job.attempt.clone().unwrap_or_default(),
             repeats: repeats.clone(),
         };
@@ -667,8 +672,8 @@ impl<'a> Hand<'a> {
 
     fn add(
         &mut self,
-        queue: QueueId,
-        change: Option<Change>,
+        queue: PopQueueId,
+        change: Option<LeaseChange>,
         offsets: Vec<i64>,
         repeats: Box<[u16]>,
         start: usize,
@@ -680,8 +685,8 @@ impl<'a> Hand<'a> {
         let (group, topic) = (&*self.job.group, self.job.topic.name());
         self.writer.push(group, topic, queue, &change);
         self.count += offsets.len();
-        if let Change::Leased { id, .. } = &change {
-            self.parts.push(Part {
+        if let LeaseChange::Leased { id, .. } = &change {
+            self.parts.push(PoppedQueueBatch {
                 queue,
                 batch: *id,
                 offsets,
@@ -693,24 +698,29 @@ impl<'a> Hand<'a> {
     }
 
     /// Stores the leases, and then they count.
-    fn finish(mut self, consumption: &Consumption, book: &mut Book, topic: &Topic) -> Attempt {
+    fn finish(
+        mut self,
+        consumption: &GroupTopicLeases,
+        book: &mut LeaseQueues,
+        topic: &Topic,
+    ) -> PopAttempt {
         let broker = self.broker;
-        let era = broker.acks.era();
+        let era = broker.acks.epoch();
         let mut end = 0;
         if !self.writer.is_empty() {
             match append_leases(broker, topic, self.writer.body()) {
                 Ok(appended) => end = appended.end,
-                Err(error) => return Attempt::Refused(leases::refusal(&error)),
+                Err(error) => return PopAttempt::Refused(leases::refusal(&error)),
             }
         }
         if self.parts.is_empty() {
             return match self.has_more {
-                true => Attempt::More,
-                false => Attempt::Nothing,
+                true => PopAttempt::More,
+                false => PopAttempt::Nothing,
             };
         }
         let offsets = &broker.metadata.offsets;
-        let Consumption { group, topic, .. } = consumption;
+        let GroupTopicLeases { group, topic, .. } = consumption;
         for (id, change) in self.changes.drain(..) {
             if let Some(leases) = book.queues.get_mut(&id) {
                 leases.apply(&change);
@@ -718,7 +728,7 @@ impl<'a> Hand<'a> {
                 offsets.commit_pull_offset(group, &stored, id.id, leases.next());
             }
         }
-        broker.leases.ends_at(self.until());
+        broker.leases.schedule_expiry(self.until());
         let stats = &broker.node.stats;
         let bytes = self.records.len() as u64;
         let of_group = self.job.topic.group_stats(stats, group);
@@ -728,7 +738,7 @@ impl<'a> Hand<'a> {
         if self.rest > 0 || self.has_more || may_leave_queues {
             broker.held.wake_pop(topic, group);
         }
-        Attempt::Popped(Box::new(Popped {
+        PopAttempt::Popped(Box::new(PopResult {
             pop_time: self.pop_time,
             rest: self.rest,
             parts: self.parts,
@@ -741,10 +751,10 @@ impl<'a> Hand<'a> {
 
 /// Appends a list of changes. The caller must write the log.
 pub(super) fn append_leases(
-    broker: &State,
+    broker: &BrokerState,
     topic: &Topic,
     body: &[u8],
-) -> Result<Appended, PutError> {
+) -> Result<AppendResult, PutError> {
     let host = broker.node.store_host();
     let message = PutMessage {
         queue: queue_of(broker, topic, 0)?,
@@ -765,13 +775,13 @@ pub(super) fn append_leases(
 }
 
 /// Whether the group would find a message now. In an ordered queue, no other consumer may have messages.
-fn has_message(broker: &Arc<State>, job: &PopJob) -> bool {
+fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
     let book = known.as_ref().and_then(|consumption| consumption.lock());
     let now = broker.node.clock.now_ms();
     let mut sources = sources(broker, job, 1, true).into_iter();
     sources.any(|(source, topic)| {
-        let only = job.queue_id.filter(|_| source == Source::Topic);
+        let only = job.queue_id.filter(|_| source == PopSource::Topic);
         let mut queues = only.map_or(0..topic.config.read_queue_nums, |id| id..id + 1);
         queues.any(|id| {
             let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
@@ -779,12 +789,12 @@ fn has_message(broker: &Arc<State>, job: &PopJob) -> bool {
             };
             let leases = book
                 .as_ref()
-                .and_then(|b| b.queues.get(&QueueId { source, id }));
+                .and_then(|b| b.queues.get(&PopQueueId { source, id }));
             let next = match (leases, &job.attempt) {
-                (Some(leases), Some(attempt)) => match leases.turn(attempt, now) {
-                    Turn::Next(next) => next,
-                    Turn::Again(_) => return true,
-                    Turn::Taken => return false,
+                (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
+                    OrderedPopDecision::Next(next) => next,
+                    OrderedPopDecision::Again(_) => return true,
+                    OrderedPopDecision::Taken => return false,
                 },
                 (Some(leases), None) => leases.next(),
                 (None, _) => {
@@ -800,7 +810,7 @@ fn has_message(broker: &Arc<State>, job: &PopJob) -> bool {
 
 /// Waits until the group would find a message. Returns whether it would, and whether too many consumers are waiting.
 pub(crate) async fn wait_for_message(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     job: &PopJob,
     wait: Duration,
 ) -> (bool, bool) {
@@ -821,9 +831,9 @@ pub(crate) async fn wait_for_message(
 }
 
 /// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones. Blocks.
-pub(crate) fn peek(broker: &Arc<State>, job: &PopJob) -> (BytesMut, i64) {
+pub(crate) fn peek(broker: &Arc<BrokerState>, job: &PopJob) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
-    let mut hand = Hand::new(broker, job);
+    let mut hand = PopCollector::new(broker, job);
     let name = job.topic.name();
     let queues = match job.queue_id {
         Some(id) => id..id + 1,
@@ -833,12 +843,12 @@ pub(crate) fn peek(broker: &Arc<State>, job: &PopJob) -> (BytesMut, i64) {
         let Some(Ok(queue)) = job.topic.queue(&broker.store, id) else {
             continue;
         };
-        let queue_id = QueueId {
-            source: Source::Topic,
+        let queue_id = PopQueueId {
+            source: PopSource::Topic,
             id,
         };
         let book = known.as_ref().and_then(|consumption| consumption.lock());
-        let next = book.and_then(|book| book.queues.get(&queue_id).map(Queue::next));
+        let next = book.and_then(|book| book.queues.get(&queue_id).map(QueueLeases::next));
         let committed = || broker.metadata.offsets.query(&job.group, name, id);
         let next = next.or_else(committed).unwrap_or(0).max(queue.min_offset());
         let mut after = next;

@@ -10,11 +10,11 @@ use protocol::message::{
 use protocol::response_code;
 use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
 
-use crate::refused::Refused;
+use crate::request_error::RequestError;
 
 /// What the broker looks at among a message's properties; texts as places within them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct ScannedProperties {
     pub(super) tags: Range<usize>,
     pub(super) keys: Range<usize>,
     pub(super) unique_key: Range<usize>,
@@ -30,31 +30,31 @@ pub(super) struct Seen {
 
 /// What was seen in the last messages of a connection. A producer repeats its properties, but for a few values.
 #[derive(Debug, Default)]
-pub(super) struct Memory([(Option<NonZeroU32>, Seen); 4]);
+pub(super) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
 
-impl Memory {
-    /// [`look`], unless the properties have a known layout, see `SendHeader::append_properties`.
-    pub(super) fn look(&mut self, layout: Option<NonZeroU32>, bytes: &[u8]) -> Seen {
+impl PropertyScanCache {
+    /// [`scan`], unless the properties have a known layout, see `SendHeader::append_properties`.
+    pub(super) fn scan(&mut self, layout: Option<NonZeroU32>, bytes: &[u8]) -> ScannedProperties {
         let Some(number) = layout else {
-            return look(bytes);
+            return scan(bytes);
         };
         let slots = self.0.len();
         let (known, seen) = &mut self.0[number.get() as usize % slots];
         if *known != layout {
-            (*known, *seen) = (layout, look(bytes));
+            (*known, *seen) = (layout, scan(bytes));
         }
         debug_assert_eq!(
             *seen,
-            look(bytes),
+            scan(bytes),
             "only places may follow from values that change"
         );
         seen.clone()
     }
 }
 
-/// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places alone, see [`Memory`].
-pub(super) fn look(bytes: &[u8]) -> Seen {
-    let mut seen = Seen::default();
+/// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places alone, see [`PropertyScanCache`].
+pub(super) fn scan(bytes: &[u8]) -> ScannedProperties {
+    let mut seen = ScannedProperties::default();
     let mut at = 0;
     while at < bytes.len() {
         let name_end = next_separator(bytes, at);
@@ -117,9 +117,9 @@ const OWNED_BY_BROKER: [&str; 14] = [
 /// # Errors
 ///
 /// The message is a recall marker, which would otherwise be delivered as an ordinary message.
-pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Refused> {
+pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), RequestError> {
     if find_property(properties, TIMER_DEL_UNIQKEY).is_some() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             format!("the property {TIMER_DEL_UNIQKEY} is reserved: use recallMessage"),
         ));

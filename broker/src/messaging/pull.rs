@@ -10,13 +10,13 @@ use bytes::BytesMut;
 use protocol::pull::{PullResponse, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use store::{GetOutcome, GetResult, GetStatus};
+use store::{GetMessageOutcome, GetMessageResult, GetMessageStatus};
 
-use crate::State;
-use crate::cold_reads::Limits;
+use crate::BrokerState;
+use crate::cold_reads::ColdReadLimits;
 use crate::config::BrokerConfig;
-use crate::longpolling::{Held, PullJob};
-use crate::role::Role;
+use crate::longpolling::{PullJob, SuspendedPull};
+use crate::role::ReplicaRole;
 use crate::subscription::is_system_group;
 
 /// Broker id of a master.
@@ -26,7 +26,7 @@ const MASTER_ID: i64 = 0;
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
 /// Result of one attempt to answer a pull.
-enum Run {
+enum PullAttempt {
     Answered,
     Wait(PullJob),
     Cold(PullJob),
@@ -34,11 +34,11 @@ enum Run {
 
 thread_local! {
     /// The header of the last answer that this thread wrote.
-    static HEADER: RefCell<Header> = RefCell::default();
+    static HEADER: RefCell<PullHeaderBuffer> = RefCell::default();
 }
 
 #[derive(Default)]
-struct Header {
+struct PullHeaderBuffer {
     bytes: BytesMut,
     /// Its length without the digits of the numbers that differ from answer to answer.
     rest: usize,
@@ -56,13 +56,13 @@ fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
 
 /// An answer whose records are copied to their place before its header is known. The room in front of them is as long as a
 /// header like the last one would be, if the pull gets all messages that it asks for. That is nearly always right.
-struct Draft<'o> {
+struct PullResponseDraft<'o> {
     out: &'o mut BytesMut,
     start: usize,
     records: usize,
 }
 
-impl<'o> Draft<'o> {
+impl<'o> PullResponseDraft<'o> {
     fn begin(out: &'o mut BytesMut, job: &PullJob) -> Self {
         let (min, max) = (job.queue.min_offset(), job.queue.max_offset());
         let next = job.offset.saturating_add(job.max_count.into()).min(max);
@@ -83,13 +83,13 @@ impl<'o> Draft<'o> {
     }
 
     /// Discards the draft, because the pull is not answered now.
-    fn drop_it(self) {
+    fn discard(self) {
         self.out.truncate(self.start);
     }
 
     fn finish(self, response: &PullResponse<'_>) {
         let len = self.records_len();
-        HEADER.with_borrow_mut(|Header { bytes, rest }| {
+        HEADER.with_borrow_mut(|PullHeaderBuffer { bytes, rest }| {
             bytes.clear();
             encode_pull_response(bytes, response, len);
             let offsets = [
@@ -113,20 +113,20 @@ impl<'o> Draft<'o> {
 /// Answers a pull now if possible. Otherwise the answer follows when messages arrive, when the waiting time ends, or
 /// when the messages are read from disk.
 pub(crate) fn serve(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: PullJob,
     out: &mut BytesMut,
 ) {
     match run(broker, job, out, true) {
-        Run::Answered => {}
-        Run::Cold(job) => read_cold(broker, connection, job),
-        Run::Wait(job) => {
+        PullAttempt::Answered => {}
+        PullAttempt::Cold(job) => read_cold(broker, connection, job),
+        PullAttempt::Wait(job) => {
             let wait = job.suspend.unwrap_or_default();
             if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
                 // The pull was not kept, because a message arrived meanwhile or the connection is closed. Try once
                 // more, without waiting.
-                if let Run::Cold(job) = run(broker, job, out, false) {
+                if let PullAttempt::Cold(job) = run(broker, job, out, false) {
                     read_cold(broker, connection, job);
                 }
             }
@@ -135,59 +135,59 @@ pub(crate) fn serve(
 }
 
 /// Retries the pulls that wait for a queue, because its offset was reset or its topic was deleted.
-pub(crate) fn wake(broker: &Arc<State>, topic: &str, queue_id: i32) {
+pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
         let woken = broker.held.wake_queue(&queue);
         if !woken.is_empty() {
-            resume_elsewhere(broker, woken);
+            resume_on_blocking_pool(broker, woken);
         }
     }
 }
 
 /// Retries pulls on a thread that may block, because many of them would delay the caller.
-pub(crate) fn resume_elsewhere(broker: &Arc<State>, woken: Vec<Held>) {
+pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     let state = Arc::clone(broker);
     let runtime = broker.pools.blocking.runtime();
     runtime.spawn_blocking(move || resume(&state, woken));
 }
 
 /// Retries waiting pulls, because a message arrived or their waiting time is over.
-pub(crate) fn resume(broker: &Arc<State>, woken: Vec<Held>) {
+pub(crate) fn resume(broker: &Arc<BrokerState>, woken: Vec<SuspendedPull>) {
     let mut out = BytesMut::new();
     for held in woken {
         out.clear();
         match run(broker, held.job, &mut out, false) {
-            Run::Answered | Run::Wait(_) => {
+            PullAttempt::Answered | PullAttempt::Wait(_) => {
                 held.connection.send_encoded(&out);
             }
-            Run::Cold(job) => read_cold(broker, &held.connection, job),
+            PullAttempt::Cold(job) => read_cold(broker, &held.connection, job),
         }
     }
 }
 
 /// The limits of reads from the old part of the log.
-pub(crate) fn cold_read_limits(config: &BrokerConfig) -> Limits {
-    Limits {
+pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
+    ColdReadLimits {
         group: config.cg_cold_read_threshold,
         all: config.global_cold_read_threshold,
     }
 }
 
 /// Whether this pull asks for an old message, and its group has read too many of them. May read from disk.
-fn reads_too_much(broker: &State, job: &PullJob) -> bool {
+fn exceeds_cold_read_limit(broker: &BrokerState, job: &PullJob) -> bool {
     let config = broker.node.config();
     let now = broker.node.clock.monotonic();
     config.cold_data_flow_control_enable
         && !is_system_group(&job.group)
         && broker
             .cold_reads
-            .is_over(&job.group, cold_read_limits(&config), now)
+            .is_over_limit(&job.group, cold_read_limits(&config), now)
         && broker.is_in_memory(job.topic.name(), job.queue.queue_id(), job.offset) == Some(false)
 }
 
 /// Slows down a group that has read too much. A push consumer is told to try again later. A pull consumer may not do
 /// that, so its pull waits and then gets one message.
-fn hold_back(broker: &Arc<State>, connection: &Arc<Connection>, mut job: PullJob) {
+fn throttle(broker: &Arc<BrokerState>, connection: &Arc<Connection>, mut job: PullJob) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
     let permit = Arc::clone(&broker.cold_reads.held).try_acquire_owned();
@@ -212,13 +212,13 @@ fn hold_back(broker: &Arc<State>, connection: &Arc<Connection>, mut job: PullJob
     });
 }
 
-fn read_cold(broker: &Arc<State>, connection: &Arc<Connection>, job: PullJob) {
+fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: PullJob) {
     read_from_disk(broker, connection, job, false);
 }
 
 /// `has_waited`: the group was slowed down, and this pull is answered now in any case.
 fn read_from_disk(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: PullJob,
     has_waited: bool,
@@ -233,11 +233,11 @@ fn read_from_disk(
         if !waiting.is_open() {
             return;
         }
-        if !has_waited && reads_too_much(&reader, &job) {
-            return hold_back(&reader, &waiting, job);
+        if !has_waited && exceeds_cold_read_limit(&reader, &job) {
+            return throttle(&reader, &waiting, job);
         }
         let mut out = BytesMut::new();
-        let draft = Draft::begin(&mut out, &job);
+        let draft = PullResponseDraft::begin(&mut out, &job);
         let begun = Instant::now();
         let mut result = reader.store.get_message_cold(&job.request(), draft.out);
         let took = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -251,7 +251,7 @@ fn read_from_disk(
             reader.cold_reads.add(&job.group, result.bytes, now, now_ms);
         }
         if outlived_log(&job, &result)
-            && let Some(next) = reader.store.first_since_take_over(&job.queue)
+            && let Some(next) = reader.store.first_offset_since_promotion(&job.queue)
         {
             tracing::warn!(
                 group = &*job.group,
@@ -271,7 +271,7 @@ fn read_from_disk(
     }
 }
 
-fn run(broker: &Arc<State>, job: PullJob, out: &mut BytesMut, may_wait: bool) -> Run {
+fn run(broker: &Arc<BrokerState>, job: PullJob, out: &mut BytesMut, may_wait: bool) -> PullAttempt {
     if let Some(target) =
         broker
             .metadata
@@ -279,97 +279,101 @@ fn run(broker: &Arc<State>, job: PullJob, out: &mut BytesMut, may_wait: bool) ->
             .take_reset(&job.group, job.topic.name(), job.queue.queue_id())
     {
         let (min_offset, max_offset) = (job.queue.min_offset(), job.queue.max_offset());
-        Draft::begin(out, &job).finish(&response(
+        PullResponseDraft::begin(out, &job).finish(&response(
             &job,
             response_code::PULL_OFFSET_MOVED,
             "OFFSET_RESET",
             job.suggest.1,
             (target, min_offset, max_offset),
         ));
-        return Run::Answered;
+        return PullAttempt::Answered;
     }
-    let draft = Draft::begin(out, &job);
+    let draft = PullResponseDraft::begin(out, &job);
     let result = match broker.store.get_message(&job.request(), draft.out) {
-        GetOutcome::Cold => {
-            draft.drop_it();
-            return Run::Cold(job);
+        GetMessageOutcome::Cold => {
+            draft.discard();
+            return PullAttempt::Cold(job);
         }
-        GetOutcome::Done(result) if outlived_log(&job, &result) => {
-            draft.drop_it();
-            return Run::Cold(job);
+        GetMessageOutcome::Done(result) if outlived_log(&job, &result) => {
+            draft.discard();
+            return PullAttempt::Cold(job);
         }
-        GetOutcome::Done(result) => result,
+        GetMessageOutcome::Done(result) => result,
     };
     if may_wait
         && job.suspend.is_some()
         && verdict(broker, &job, &result).code == response_code::PULL_NOT_FOUND
     {
         broker.node.stats.get_missed();
-        draft.drop_it();
-        return Run::Wait(job);
+        draft.discard();
+        return PullAttempt::Wait(job);
     }
     answer(broker, &job, &result, draft);
-    Run::Answered
+    PullAttempt::Answered
 }
 
 /// Whether the consumer was running while this master lost messages that it had read. Upstream sends it to the end of the
 /// queue, past the messages that came since (`DefaultMessageStore.getMessage`).
-fn outlived_log(job: &PullJob, result: &GetResult) -> bool {
-    job.outlived_log && result.status == GetStatus::OffsetOverflowBadly
+fn outlived_log(job: &PullJob, result: &GetMessageResult) -> bool {
+    job.outlived_log && result.status == GetMessageStatus::OffsetOverflowBadly
 }
 
 /// Response code and remark of a store's status (upstream `PullMessageProcessor`).
-fn code(result: &GetResult, requested: i64) -> (i32, &'static str) {
+fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
     let empty = if requested == 0 {
         response_code::PULL_NOT_FOUND
     } else {
         response_code::PULL_OFFSET_MOVED
     };
     match result.status {
-        GetStatus::Found => (response_code::SUCCESS, "FOUND"),
-        GetStatus::NoMatchedMessage => {
+        GetMessageStatus::Found => (response_code::SUCCESS, "FOUND"),
+        GetMessageStatus::NoMatchedMessage => {
             (response_code::PULL_RETRY_IMMEDIATELY, "NO_MATCHED_MESSAGE")
         }
-        GetStatus::MessageWasRemoving => (
+        GetMessageStatus::MessageWasRemoving => (
             response_code::PULL_RETRY_IMMEDIATELY,
             "MESSAGE_WAS_REMOVING",
         ),
-        GetStatus::OffsetOverflowOne => (response_code::PULL_NOT_FOUND, "OFFSET_OVERFLOW_ONE"),
-        GetStatus::OffsetFoundNull => (response_code::PULL_NOT_FOUND, "OFFSET_FOUND_NULL"),
-        GetStatus::NoMessageInQueue => (empty, "NO_MESSAGE_IN_QUEUE"),
-        GetStatus::NoMatchedLogicQueue => (empty, "NO_MATCHED_LOGIC_QUEUE"),
-        GetStatus::OffsetTooSmall => (response_code::PULL_OFFSET_MOVED, "OFFSET_TOO_SMALL"),
-        GetStatus::OffsetOverflowBadly => {
+        GetMessageStatus::OffsetOverflowOne => {
+            (response_code::PULL_NOT_FOUND, "OFFSET_OVERFLOW_ONE")
+        }
+        GetMessageStatus::OffsetFoundNull => (response_code::PULL_NOT_FOUND, "OFFSET_FOUND_NULL"),
+        GetMessageStatus::NoMessageInQueue => (empty, "NO_MESSAGE_IN_QUEUE"),
+        GetMessageStatus::NoMatchedLogicQueue => (empty, "NO_MATCHED_LOGIC_QUEUE"),
+        GetMessageStatus::OffsetTooSmall => (response_code::PULL_OFFSET_MOVED, "OFFSET_TOO_SMALL"),
+        GetMessageStatus::OffsetOverflowBadly => {
             (response_code::PULL_OFFSET_MOVED, "OFFSET_OVERFLOW_BADLY")
         }
-        GetStatus::ServiceNotAvailable => (response_code::SYSTEM_ERROR, "SERVICE_NOT_AVAILABLE"),
+        GetMessageStatus::ServiceNotAvailable => {
+            (response_code::SYSTEM_ERROR, "SERVICE_NOT_AVAILABLE")
+        }
     }
 }
 
 /// The fields of a pull's answer, without the messages.
 #[derive(Debug, PartialEq, Eq)]
-struct Verdict {
+struct PullResponseFields {
     code: i32,
     remark: &'static str,
     suggest: i64,
     next: i64,
 }
 
-fn verdict(broker: &State, job: &PullJob, result: &GetResult) -> Verdict {
+fn verdict(broker: &BrokerState, job: &PullJob, result: &GetMessageResult) -> PullResponseFields {
     let (code, remark) = code(result, job.offset);
     let lags = result.suggest_pulling_from_slave;
-    let verdict = Verdict {
+    let verdict = PullResponseFields {
         code,
         remark,
         suggest: if lags { job.suggest.0 } else { job.suggest.1 },
         next: result.next_begin_offset,
     };
     match broker.node.role.role() {
-        Role::Slave => on_a_slave(
+        ReplicaRole::Slave => on_a_slave(
             verdict,
             result,
             job.offset,
-            broker.copies.master_answers(),
+            broker.copies.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
         _ => verdict,
@@ -384,18 +388,18 @@ fn verdict(broker: &State, job: &PullJob, result: &GetResult) -> Verdict {
 /// Only the master knows whether an offset is outside the queue: a slave may be behind, and its copy may start later.
 /// So the slave does not correct offsets, unless `checks` is set (upstream `nextOffsetCorrection`).
 fn on_a_slave(
-    verdict: Verdict,
-    result: &GetResult,
+    verdict: PullResponseFields,
+    result: &GetMessageResult,
     requested: i64,
     master_answers: bool,
     checks: bool,
-) -> Verdict {
+) -> PullResponseFields {
     let outside = matches!(
         result.status,
-        GetStatus::OffsetTooSmall
-            | GetStatus::OffsetOverflowBadly
-            | GetStatus::NoMessageInQueue
-            | GetStatus::NoMatchedLogicQueue
+        GetMessageStatus::OffsetTooSmall
+            | GetMessageStatus::OffsetOverflowBadly
+            | GetMessageStatus::NoMessageInQueue
+            | GetMessageStatus::NoMatchedLogicQueue
     );
     let next = if outside && !checks {
         requested
@@ -404,10 +408,10 @@ fn on_a_slave(
     };
     if master_answers && !result.suggest_pulling_from_slave {
         let code = match result.status {
-            GetStatus::Found => verdict.code,
+            GetMessageStatus::Found => verdict.code,
             _ => response_code::PULL_RETRY_IMMEDIATELY,
         };
-        return Verdict {
+        return PullResponseFields {
             code,
             suggest: MASTER_ID,
             next,
@@ -415,8 +419,8 @@ fn on_a_slave(
         };
     }
     // The slave may receive the missing messages later, so the pull waits as it does at the end of a queue.
-    let waits = outside && !checks && result.status != GetStatus::OffsetTooSmall;
-    Verdict {
+    let waits = outside && !checks && result.status != GetMessageStatus::OffsetTooSmall;
+    PullResponseFields {
         code: if waits {
             response_code::PULL_NOT_FOUND
         } else {
@@ -427,8 +431,13 @@ fn on_a_slave(
     }
 }
 
-fn answer(broker: &State, job: &PullJob, result: &GetResult, draft: Draft<'_>) {
-    let Verdict {
+fn answer(
+    broker: &BrokerState,
+    job: &PullJob,
+    result: &GetMessageResult,
+    draft: PullResponseDraft<'_>,
+) {
+    let PullResponseFields {
         code,
         remark,
         suggest,

@@ -13,24 +13,25 @@ use protocol::message::{batch_messages, push_property, set_property};
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::SmallVec;
-use store::{AppendPriority, Appended, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{AppendPriority, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
 
 use super::inner::{append, queue_of, system_topic};
 use super::properties::{
-    Memory, Seen, close_properties, look, remove_properties, strip_broker_properties, tags_code,
+    PropertyScanCache, ScannedProperties, close_properties, remove_properties, scan,
+    strip_broker_properties, tags_code,
 };
 use super::timers::{
     KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, TimerRules, out_ms, set_target,
 };
 use super::transactions;
-use crate::State;
-use crate::ack::Level;
-use crate::agreement;
+use crate::BrokerState;
+use crate::ack::AckLevel;
+use crate::committer;
 use crate::config::{BrokerConfig, BrokerRole, FlushDiskType};
-use crate::refused::Refused as Refusal;
+use crate::request_error::RequestError;
 use crate::topic::{
-    self, CreateInSend, DLQ_GROUP_TOPIC_PREFIX, MAX_TOPIC_BYTES, RETRY_GROUP_TOPIC_PREFIX,
-    SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Table, Topic, perm,
+    self, AutoCreateTopicParams, DLQ_GROUP_TOPIC_PREFIX, MAX_TOPIC_BYTES, RETRY_GROUP_TOPIC_PREFIX,
+    SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable, perm,
 };
 
 /// Upstream's limit: the length field is a signed 16-bit integer.
@@ -44,7 +45,7 @@ const TRANSACTION_BITS: i32 = 0xC;
 
 /// A request of a producer: one message, or a batch of messages in one body.
 #[derive(Clone, Copy)]
-pub(crate) struct Sent<'a> {
+pub(crate) struct ProducerRequest<'a> {
     pub(crate) header: &'a SendHeader<'a>,
     pub(crate) body: &'a [u8],
     /// Whether the body is a batch.
@@ -58,20 +59,20 @@ pub(crate) struct Sent<'a> {
 }
 
 /// The result for a message that was appended but is not written yet.
-pub(crate) struct Stored<'a> {
-    pub(crate) topic: Destination<'a>,
+pub(crate) struct AppendedMessage<'a> {
+    pub(crate) topic: ResolvedTopic<'a>,
     pub(crate) queue_id: i32,
-    pub(crate) appended: Appended,
+    pub(crate) appended: AppendResult,
     /// How durable the message must be before the answer is sent.
-    pub(crate) level: Level,
+    pub(crate) level: AckLevel,
     /// The response code of that answer: success, or SLAVE_NOT_AVAILABLE.
     pub(crate) code: i32,
     /// With which the producer decides on the message later.
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) ticket: Option<MessageHandle>,
 }
 
 /// What a producer needs to decide on its message later.
-pub(crate) enum Ticket {
+pub(crate) enum MessageHandle {
     /// The id of the transaction.
     Transaction(Box<str>),
     /// The handle to recall a message that waits for its delivery time.
@@ -80,30 +81,30 @@ pub(crate) enum Ticket {
 
 /// Settings and topics that are looked up once and used for all messages of a socket read.
 #[derive(Clone, Copy)]
-pub(crate) struct Putter<'a> {
-    pub(crate) broker: &'a Arc<State>,
+pub(crate) struct MessageAppender<'a> {
+    pub(crate) broker: &'a Arc<BrokerState>,
     pub(crate) config: &'a BrokerConfig,
-    pub(crate) table: &'a Table,
+    pub(crate) table: &'a TopicTable,
 }
 
 /// Buffers that are reused for the next message, to avoid allocations.
-pub(crate) struct Scratch {
+pub(crate) struct PutBuffers {
     properties: Vec<u8>,
-    seen: Memory,
+    seen: PropertyScanCache,
     random: u32,
 }
 
-impl Default for Scratch {
+impl Default for PutBuffers {
     fn default() -> Self {
         Self {
             properties: Vec::new(),
-            seen: Memory::default(),
+            seen: PropertyScanCache::default(),
             random: 0x9E37_79B9,
         }
     }
 }
 
-impl Scratch {
+impl PutBuffers {
     /// Returns a random queue. It uses xorshift, which is good enough to spread load.
     fn random_below(&mut self, limit: i32) -> i32 {
         self.random ^= self.random << 13;
@@ -115,12 +116,12 @@ impl Scratch {
 }
 
 /// A topic from the snapshot, or one that was just created.
-pub(crate) enum Destination<'a> {
+pub(crate) enum ResolvedTopic<'a> {
     Known(&'a Arc<Topic>),
     Made(Arc<Topic>),
 }
 
-impl std::ops::Deref for Destination<'_> {
+impl std::ops::Deref for ResolvedTopic<'_> {
     type Target = Arc<Topic>;
 
     fn deref(&self) -> &Arc<Topic> {
@@ -131,16 +132,16 @@ impl std::ops::Deref for Destination<'_> {
     }
 }
 
-impl<'a> Putter<'a> {
+impl<'a> MessageAppender<'a> {
     /// Checks a message or a batch and appends it.
     pub(crate) fn put(
         &self,
-        scratch: &mut Scratch,
-        sent: &Sent<'_>,
-    ) -> Result<Stored<'a>, Refusal> {
+        scratch: &mut PutBuffers,
+        sent: &ProducerRequest<'_>,
+    ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = sent.header;
         if let Err((code, remark)) = self.broker.accepts_sends() {
-            return Err(Refusal::new(code, remark));
+            return Err(RequestError::new(code, remark));
         }
         let of_connection = i64::try_from(sent.in_flight).unwrap_or(i64::MAX);
         if self.broker.acks.bytes_in_flight() > self.config.max_in_flight_bytes
@@ -150,7 +151,7 @@ impl<'a> Putter<'a> {
         }
         let opens_at = self.config.start_accept_send_request_time_stamp;
         if opens_at > 0 && self.broker.node.clock.now_ms() < opens_at {
-            return Err(Refusal::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "broker unable to service, until {opens_at}"
             )));
         }
@@ -161,7 +162,7 @@ impl<'a> Putter<'a> {
             .max(topic.config.write_queue_nums);
         let queue_id = match header.queue_id {
             id if id >= queues => {
-                return Err(Refusal::system_error(format!(
+                return Err(RequestError::system_error(format!(
                     "request queueId[{id}] is illegal, topic[{}] has {queues} queues, producer: {}",
                     header.topic, sent.born_host
                 )));
@@ -174,7 +175,7 @@ impl<'a> Putter<'a> {
         }
         // The 4.x consumers for Java fail with such a message, and lose those beside it. In a compacted topic it deletes a key.
         if sent.body.is_empty() && !topic.is_compacted {
-            return Err(Refusal::new(
+            return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 "the message has no body",
             ));
@@ -188,23 +189,23 @@ impl<'a> Putter<'a> {
 
     fn put_one(
         &self,
-        scratch: &mut Scratch,
-        sent: &Sent<'_>,
-        topic: Destination<'a>,
+        scratch: &mut PutBuffers,
+        sent: &ProducerRequest<'_>,
+        topic: ResolvedTopic<'a>,
         queue_id: i32,
-    ) -> Result<Stored<'a>, Refusal> {
+    ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = sent.header;
         let properties = &mut scratch.properties;
         properties.clear();
         let layout = header.append_properties(properties);
         close_properties(properties);
-        let mut seen = scratch.seen.look(layout, properties);
+        let mut seen = scratch.seen.scan(layout, properties);
         if topic.is_compacted {
             check_key(&properties[seen.keys.clone()])?;
         }
 
         let (topic, queue_id, dead) = match self.dead_letter(sent)? {
-            Some(dead_letters) => (Destination::Made(dead_letters), 0, true),
+            Some(dead_letters) => (ResolvedTopic::Made(dead_letters), 0, true),
             // The queue is the priority, whatever the client chose (upstream 5.4 and newer).
             None => match seen.priority {
                 Some(priority) => {
@@ -253,7 +254,7 @@ impl<'a> Putter<'a> {
             if let Some(slot) = slot {
                 set_target(properties, topic.name(), queue_id, slot);
             }
-            seen = look(properties);
+            seen = scan(properties);
         }
         if seen.unique_key.is_empty() {
             push_property(
@@ -261,7 +262,7 @@ impl<'a> Putter<'a> {
                 "UNIQ_KEY",
                 self.broker.node.next_unique_key().as_bytes(),
             );
-            seen = look(properties);
+            seen = scan(properties);
         }
         properties.extend_from_slice(&self.broker.node.added_properties());
         let kept = slot.map_or(0, |_| KEPT_PROPERTY_BYTES);
@@ -273,7 +274,7 @@ impl<'a> Putter<'a> {
         let (scheduled, half_topic);
         let (stored_under, stored_queue, tags_code) = if delay_level > 0 {
             scheduled =
-                system_topic(self.broker, SCHEDULE_TOPIC).map_err(|e| self.put_refusal(&e))?;
+                system_topic(self.broker, SCHEDULE_TOPIC).map_err(|e| self.map_put_error(&e))?;
             (
                 &scheduled,
                 delay_level - 1,
@@ -281,10 +282,11 @@ impl<'a> Putter<'a> {
             )
         } else if half {
             half_topic =
-                system_topic(self.broker, TRANS_HALF_TOPIC).map_err(|e| self.put_refusal(&e))?;
+                system_topic(self.broker, TRANS_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
             (&half_topic, 0, TagsCode::Hash(tags_code(part(seen.tags)?)))
         } else if slot.is_some() {
-            scheduled = system_topic(self.broker, TIMER_TOPIC).map_err(|e| self.put_refusal(&e))?;
+            scheduled =
+                system_topic(self.broker, TIMER_TOPIC).map_err(|e| self.map_put_error(&e))?;
             (&scheduled, 0, TagsCode::Hash(tags_code(part(seen.tags)?)))
         } else {
             (
@@ -296,7 +298,7 @@ impl<'a> Putter<'a> {
         let unique_key = part(seen.unique_key)?;
         let message = PutMessage {
             queue: queue_of(self.broker, stored_under, stored_queue)
-                .map_err(|e| self.put_refusal(&e))?,
+                .map_err(|e| self.map_put_error(&e))?,
             flag: header.flag,
             // Clear the transaction bits, as upstream does. With them, the half message would not enter any queue.
             sys_flag: header.sys_flag & !TRANSACTION_BITS,
@@ -317,7 +319,7 @@ impl<'a> Putter<'a> {
         let recall = slot.filter(|_| !topic.name().starts_with(RETRY_GROUP_TOPIC_PREFIX));
         let ticket = match recall {
             // As in upstream, the handle contains a time within the slot.
-            Some(slot) => Some(Ticket::Recall(
+            Some(slot) => Some(MessageHandle::Recall(
                 RecallHandle {
                     topic: topic.name().to_owned(),
                     broker_name: self.broker.node.name().to_owned(),
@@ -327,7 +329,7 @@ impl<'a> Putter<'a> {
                 .encode()
                 .into(),
             )),
-            None => half.then(|| Ticket::Transaction(unique_key.into())),
+            None => half.then(|| MessageHandle::Transaction(unique_key.into())),
         };
         let mut stored = self.stored(topic, queue_id, seen.no_wait, appended);
         stored.ticket = ticket;
@@ -336,15 +338,15 @@ impl<'a> Putter<'a> {
 
     /// The slot of a message with a delivery time; None if it is due already.
     #[cold]
-    fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, Refusal> {
+    fn timer_slot(&self, properties: &[u8]) -> Result<Option<i64>, RequestError> {
         if !self.broker.timers.settings().enabled {
-            return Err(Refusal::system_error(
+            return Err(RequestError::system_error(
                 "accurate timer message is not enabled, timerWheelEnable is false",
             ));
         }
         let rules = TimerRules::new(self.broker, self.config);
         out_ms(properties, self.broker.node.clock.now_ms(), &rules).map_err(|_| {
-            Refusal::new(
+            RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 format!(
                     "timer message illegal, the delay time should not be bigger than the max delay {}ms; or if set del msg, the delay time should be bigger than the current time",
@@ -356,13 +358,13 @@ impl<'a> Putter<'a> {
 
     fn put_batch(
         &self,
-        scratch: &mut Scratch,
-        sent: &Sent<'_>,
-        topic: Destination<'a>,
+        scratch: &mut PutBuffers,
+        sent: &ProducerRequest<'_>,
+        topic: ResolvedTopic<'a>,
         queue_id: i32,
-    ) -> Result<Stored<'a>, Refusal> {
+    ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = sent.header;
-        let illegal = |why: String| Refusal::new(response_code::MESSAGE_ILLEGAL, why);
+        let illegal = |why: String| RequestError::new(response_code::MESSAGE_ILLEGAL, why);
         if header.topic.len() > MAX_TOPIC_BYTES {
             return Err(illegal(format!(
                 "message topic length over {MAX_TOPIC_BYTES}"
@@ -380,16 +382,16 @@ impl<'a> Putter<'a> {
         if header.sys_flag & TRANSACTION_BITS != 0 {
             return Err(refuse_transaction());
         }
-        struct Inner<'a> {
+        struct BatchItem<'a> {
             flag: i32,
             body: &'a [u8],
             /// Range of this message's properties in the buffer of all properties.
             properties: Range<usize>,
-            seen: Seen,
+            seen: ScannedProperties,
         }
         let all = &mut scratch.properties;
         all.clear();
-        let mut messages: SmallVec<[Inner<'_>; 16]> = SmallVec::new();
+        let mut messages: SmallVec<[BatchItem<'_>; 16]> = SmallVec::new();
         for inner in batch_messages(sent.body) {
             let inner = inner.map_err(|e| illegal(format!("the batch cannot be read: {e}")))?;
             if messages.len() == MAX_BATCH_MESSAGES {
@@ -398,7 +400,7 @@ impl<'a> Putter<'a> {
                 )));
             }
             let start = all.len();
-            let mut seen = look(plain_text(inner.properties)?.as_bytes());
+            let mut seen = scan(plain_text(inner.properties)?.as_bytes());
             if topic.is_compacted {
                 check_key(&inner.properties[seen.keys.clone()])?;
             } else if inner.body.is_empty() {
@@ -420,7 +422,7 @@ impl<'a> Putter<'a> {
                         self.broker.node.next_unique_key().as_bytes(),
                     );
                 }
-                seen = look(&own);
+                seen = scan(&own);
                 all.extend_from_slice(&own);
             } else {
                 all.extend_from_slice(inner.properties);
@@ -430,7 +432,7 @@ impl<'a> Putter<'a> {
             if all.len() - start > MAX_PROPERTIES_BYTES {
                 return Err(self.illegal());
             }
-            messages.push(Inner {
+            messages.push(BatchItem {
                 flag: inner.flag,
                 body: inner.body,
                 properties: start..all.len(),
@@ -440,7 +442,7 @@ impl<'a> Putter<'a> {
         if messages.is_empty() {
             return Err(illegal("the batch is empty".to_owned()));
         }
-        let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.put_refusal(&e))?;
+        let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
         let text = plain_text(all)?;
         let mut puts: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(messages.len());
         for inner in &messages {
@@ -468,12 +470,12 @@ impl<'a> Putter<'a> {
         Ok(self.stored(topic, queue_id, no_wait, appended))
     }
 
-    fn append(&self, messages: &[PutMessage<'_>]) -> Result<Appended, Refusal> {
+    fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {
         append(&self.broker.store, AppendPriority::Producer, messages)
-            .map_err(|e| self.put_refusal(&e))
+            .map_err(|e| self.map_put_error(&e))
     }
 
-    fn count(&self, topic: &Topic, appended: &Appended) {
+    fn count(&self, topic: &Topic, appended: &AppendResult) {
         let bytes: u64 = appended.records.iter().map(|r| u64::from(r.size)).sum();
         let messages = appended.records.len() as u64;
         let stats = &self.broker.node.stats;
@@ -482,13 +484,13 @@ impl<'a> Putter<'a> {
 
     fn stored(
         &self,
-        topic: Destination<'a>,
+        topic: ResolvedTopic<'a>,
         queue_id: i32,
         no_wait: bool,
-        appended: Appended,
-    ) -> Stored<'a> {
+        appended: AppendResult,
+    ) -> AppendedMessage<'a> {
         let (level, code) = self.level(no_wait, appended.end);
-        Stored {
+        AppendedMessage {
             topic,
             queue_id,
             appended,
@@ -499,16 +501,16 @@ impl<'a> Putter<'a> {
     }
 
     /// How durable the message must be before its answer, and the response code of that answer.
-    pub(crate) fn level(&self, no_wait: bool, end: u64) -> (Level, i32) {
+    pub(crate) fn level(&self, no_wait: bool, end: u64) -> (AckLevel, i32) {
         if self.broker.node.settings.dledger.is_some() {
             // In a dledger group, `Confirmed` means committed: stored as durably as the group promises.
-            return (Level::Confirmed, response_code::SUCCESS);
+            return (AckLevel::Confirmed, response_code::SUCCESS);
         }
         let flushed = self.config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
         let local = if flushed {
-            Level::Flushed
+            AckLevel::Flushed
         } else {
-            Level::Confirmed
+            AckLevel::Confirmed
         };
         if self.config.broker_role != BrokerRole::SyncMaster || no_wait {
             return (local, response_code::SUCCESS);
@@ -519,19 +521,19 @@ impl<'a> Putter<'a> {
             return (local, response_code::SLAVE_NOT_AVAILABLE);
         }
         let level = if flushed {
-            Level::FlushedReplicated
+            AckLevel::FlushedReplicated
         } else {
-            Level::Replicated
+            AckLevel::Replicated
         };
         (level, response_code::SUCCESS)
     }
 
     /// The topic of the message. It is created if it does not exist and may be created.
-    fn destination(&self, sent: &Sent<'_>) -> Result<Destination<'a>, Refusal> {
+    fn destination(&self, sent: &ProducerRequest<'_>) -> Result<ResolvedTopic<'a>, RequestError> {
         let header = sent.header;
         let name = &*header.topic;
         let no_sends = || {
-            Refusal::new(
+            RequestError::new(
                 response_code::NO_PERMISSION,
                 format!("Sending message to topic[{name}] is forbidden."),
             )
@@ -543,16 +545,16 @@ impl<'a> Putter<'a> {
             if !topic.may_be_sent_to {
                 return Err(no_sends());
             }
-            return Ok(Destination::Known(topic));
+            return Ok(ResolvedTopic::Known(topic));
         }
         if let Some(topic) = self.broker.metadata.topics.light_queue(name) {
-            return Ok(Destination::Made(topic));
+            return Ok(ResolvedTopic::Made(topic));
         }
-        topic::validate_name(name).map_err(Refusal::system_error)?;
+        topic::validate_name(name).map_err(RequestError::system_error)?;
         if !topic::may_be_sent_to(name) {
             return Err(no_sends());
         }
-        let request = CreateInSend {
+        let request = AutoCreateTopicParams {
             topic: name,
             default_topic: &header.default_topic.to_cow(),
             default_queue_nums: header.default_topic_queue_nums,
@@ -560,25 +562,25 @@ impl<'a> Putter<'a> {
         };
         let topics = &self.broker.metadata.topics;
         let made = topics.create_in_send(request, sent.born_host);
-        if let Some(topic) = made.map_err(|e| self.change_refusal(e))? {
-            return Ok(Destination::Made(topic));
+        if let Some(topic) = made.map_err(|e| self.map_metadata_error(e))? {
+            return Ok(ResolvedTopic::Made(topic));
         }
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             self.retry_group(group)?;
             let topic = topics
                 .create_for_group(name, 1, perm::READ | perm::WRITE, header.unit_mode)
-                .map_err(|e| self.change_refusal(e))?;
-            return Ok(Destination::Made(topic));
+                .map_err(|e| self.map_metadata_error(e))?;
+            return Ok(ResolvedTopic::Made(topic));
         }
-        Err(Refusal::new(
+        Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{name}] not exist, apply first please!"),
         ))
     }
 
-    fn retry_group(&self, group: &str) -> Result<Arc<SubscriptionGroupConfig>, Refusal> {
+    fn retry_group(&self, group: &str) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
         let absent = || {
-            Refusal::new(
+            RequestError::new(
                 response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
                 format!("subscription group not exist, {group}"),
             )
@@ -587,7 +589,7 @@ impl<'a> Putter<'a> {
     }
 
     /// The dead-letter topic, if the message was retried too often.
-    fn dead_letter(&self, sent: &Sent<'_>) -> Result<Option<Arc<Topic>>, Refusal> {
+    fn dead_letter(&self, sent: &ProducerRequest<'_>) -> Result<Option<Arc<Topic>>, RequestError> {
         let header = sent.header;
         let Some(group) = header.topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) else {
             return Ok(None);
@@ -606,21 +608,21 @@ impl<'a> Putter<'a> {
         topics
             .create_for_group(&name, DLQ_QUEUES, permission, false)
             .map(Some)
-            .map_err(|e| self.change_refusal(e))
+            .map_err(|e| self.map_metadata_error(e))
     }
 
-    fn forbidden(&self) -> Refusal {
+    fn forbidden(&self) -> RequestError {
         let host = self.broker.node.settings.advertised;
-        Refusal::new(
+        RequestError::new(
             response_code::NO_PERMISSION,
             format!("the broker[{host}] sending message is forbidden"),
         )
     }
 
-    fn allows_transactions(&self) -> Result<(), Refusal> {
+    fn allows_transactions(&self) -> Result<(), RequestError> {
         match self.config.reject_transaction_message {
             false => Ok(()),
-            true => Err(Refusal::new(
+            true => Err(RequestError::new(
                 response_code::NO_PERMISSION,
                 "sending transaction message is forbidden",
             )),
@@ -630,13 +632,17 @@ impl<'a> Putter<'a> {
     /// Whether a message that is marked as part of a transaction is a half message. Clients before 4.6.1 keep the mark
     /// on messages that they send to a retry topic.
     #[cold]
-    fn is_half_message(&self, header: &SendHeader<'_>, seen: &Seen) -> Result<bool, Refusal> {
+    fn is_half_message(
+        &self,
+        header: &SendHeader<'_>,
+        seen: &ScannedProperties,
+    ) -> Result<bool, RequestError> {
         if seen.transaction && header.reconsume_times > 0 {
             return Ok(false);
         }
         self.allows_transactions()?;
         if !seen.transaction {
-            return Err(Refusal::new(
+            return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
                 format!(
                     "sysFlag {} marks a transaction message, which needs the property TRAN_MSG=true; nothing was stored",
@@ -647,9 +653,9 @@ impl<'a> Putter<'a> {
         Ok(true)
     }
 
-    fn illegal(&self) -> Refusal {
+    fn illegal(&self) -> RequestError {
         let limit = self.config.max_message_size;
-        Refusal::new(
+        RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             format!(
                 "the message is illegal: its body may have {limit} bytes, its properties {MAX_PROPERTIES_BYTES}"
@@ -657,22 +663,22 @@ impl<'a> Putter<'a> {
         )
     }
 
-    /// Refusal because the topic could not be created.
-    fn change_refusal(&self, refusal: agreement::Refusal) -> Refusal {
+    /// RequestError because the topic could not be created.
+    fn map_metadata_error(&self, refusal: committer::MetadataCommitError) -> RequestError {
         match refusal {
-            agreement::Refusal::NotTaken(error) => self.put_refusal(&error),
-            agreement::Refusal::InDoubt(doubt) => doubt.into(),
+            committer::MetadataCommitError::NotTaken(error) => self.map_put_error(&error),
+            committer::MetadataCommitError::InDoubt(doubt) => doubt.into(),
         }
     }
 
     /// Translates an error of the store into a response code. No other place does this.
-    pub(super) fn put_refusal(&self, error: &PutError) -> Refusal {
+    pub(super) fn map_put_error(&self, error: &PutError) -> RequestError {
         match error {
-            PutError::NotWritable(reason) => Refusal::new(
+            PutError::NotWritable(reason) => RequestError::new(
                 response_code::SERVICE_NOT_AVAILABLE,
                 format!("service not available now: {reason}"),
             ),
-            PutError::NotLeader => Refusal::new(
+            PutError::NotLeader => RequestError::new(
                 response_code::SERVICE_NOT_AVAILABLE,
                 format!("service not available now: {error}"),
             ),
@@ -681,14 +687,14 @@ impl<'a> Putter<'a> {
             | PutError::TopicTooLong(_)
             | PutError::PropertiesTooLong(_) => self.illegal(),
             PutError::TooManyLightQueues(_) | PutError::WrongPosition { .. } => {
-                Refusal::system_error(error.to_string())
+                RequestError::system_error(error.to_string())
             }
         }
     }
 }
 
-pub(super) fn busy() -> Refusal {
-    Refusal::new(
+pub(super) fn busy() -> RequestError {
+    RequestError::new(
         response_code::SYSTEM_BUSY,
         "[PC_SYNCHRONIZED]broker busy, start flow control for a while",
     )
@@ -696,19 +702,19 @@ pub(super) fn busy() -> Refusal {
 
 /// In a compacted topic, a message without a key could not stay.
 #[cold]
-fn check_key(keys: &[u8]) -> Result<(), Refusal> {
+fn check_key(keys: &[u8]) -> Result<(), RequestError> {
     match keys.trim_ascii().is_empty() {
         false => Ok(()),
-        true => Err(Refusal::new(
+        true => Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             "Required message key is missing",
         )),
     }
 }
 
-fn plain_text(properties: &[u8]) -> Result<&str, Refusal> {
+fn plain_text(properties: &[u8]) -> Result<&str, RequestError> {
     std::str::from_utf8(properties).map_err(|_| {
-        Refusal::new(
+        RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             "the properties are not UTF-8",
         )

@@ -2,7 +2,7 @@
 //! another when a group changes between pulls and pops.
 //!
 //! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a retry topic for each
-//! topic ([`Source::Retry`]). A consumer that pulls reads only the first, one that pops only the second. Without this, a
+//! topic ([`PopSource::Retry`]). A consumer that pulls reads only the first, one that pops only the second. Without this, a
 //! group that changes would leave messages behind.
 
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use store::PutError;
 
 use super::inner::{append_inner, copy_of, own_topic};
 use super::leases::record_at;
-use crate::State;
-use crate::leases::{Consumption, QueueId, Source};
-use crate::state::Metadata;
+use crate::BrokerState;
+use crate::leases::{GroupTopicLeases, PopQueueId, PopSource};
+use crate::state::BrokerMetadata;
 use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, Topic};
 
 /// A group that has not asked for messages of a topic with pops for this long does not pop them.
-const POPS_EVERY: Duration = Duration::from_secs(60);
+const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Messages that are moved together.
-const MOST_AT_ONCE: usize = 64;
+const MAX_BATCH_MESSAGES: usize = 64;
 /// Limit for the wait until moved messages are on disk.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Properties of a returned message. The original topic and message id stay, the rest is set again.
-pub(crate) fn properties_on_the_way_back(record: &RecordView<'_>, delay: i32) -> Vec<u8> {
+pub(crate) fn retry_properties(record: &RecordView<'_>, delay: i32) -> Vec<u8> {
     let mut properties = with_original_topic(record, record.topic);
     if find_property(&properties, property::ORIGIN_MESSAGE_ID).is_none() {
         let mut buffer = [0; size_of::<MessageIdBuffer>()];
@@ -61,8 +61,8 @@ pub(super) fn with_original_topic(record: &RecordView<'_>, topic: &[u8]) -> Vec<
 
 /// The retry topics that hold only what this group has popped from this topic. `%RETRY%a_b_c` may
 /// belong to any of the groups `a`, `a_b` and `a_b_c`; it is left out if another one may use it.
-pub(crate) fn pop_retry_topics(broker: &State, group: &str, topic: &str) -> Vec<String> {
-    let Metadata {
+pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
+    let BrokerMetadata {
         topics,
         groups,
         offsets,
@@ -76,7 +76,7 @@ pub(crate) fn pop_retry_topics(broker: &State, group: &str, topic: &str) -> Vec<
                 popped != topic && offsets.offsets(group, popped).is_some()
             })
     };
-    [Source::Retry, Source::RetryV2]
+    [PopSource::Retry, PopSource::RetryV2]
         .iter()
         .map(|source| source.topic(group, topic).into_owned())
         .filter(|name| topics.get(name).is_some() && !is_shared(name))
@@ -84,17 +84,17 @@ pub(crate) fn pop_retry_topics(broker: &State, group: &str, topic: &str) -> Vec<
 }
 
 /// Moves retries of groups that have changed between pulls and pops. `since` is when this broker became master.
-pub(super) fn follow_groups(broker: &Arc<State>, since: Duration) {
+pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
-    let pops = |consumption: &Consumption| {
+    let pops = |consumption: &GroupTopicLeases| {
         let asked = consumption.lock().and_then(|book| book.asked);
-        asked.is_some_and(|asked| now.saturating_sub(asked) < POPS_EVERY)
+        asked.is_some_and(|asked| now.saturating_sub(asked) < POP_IDLE_TIMEOUT)
     };
     for consumption in broker.leases.all().iter().filter(|one| pops(one)) {
-        to_pops(broker, consumption);
+        migrate_to_pop(broker, consumption);
     }
     // Consumers that popped before this broker became master have to ask first.
-    if now.saturating_sub(since) < POPS_EVERY {
+    if now.saturating_sub(since) < POP_IDLE_TIMEOUT {
         return;
     }
     for (group, members) in broker.clients.consumers.all() {
@@ -112,11 +112,11 @@ pub(super) fn follow_groups(broker: &Arc<State>, since: Duration) {
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || is_popping() {
                 continue;
             }
-            for source in [Source::Retry, Source::RetryV2] {
+            for source in [PopSource::Retry, PopSource::RetryV2] {
                 let stored = source.topic(&group, &topic);
                 // Java's client of 5.x pulls from this topic itself if its broker assigns queues (400).
                 if members.subscription(&stored).is_none() {
-                    to_pulls(broker, &group, &topic, source);
+                    migrate_to_pull(broker, &group, &topic, source);
                 }
             }
         }
@@ -124,12 +124,12 @@ pub(super) fn follow_groups(broker: &Arc<State>, since: Duration) {
 }
 
 /// Moves what a group has left in its retry topic for pops to the one that it pulls from.
-fn to_pulls(broker: &Arc<State>, group: &str, topic: &str, source: Source) {
+fn migrate_to_pull(broker: &Arc<BrokerState>, group: &str, topic: &str, source: PopSource) {
     let stored = source.topic(group, topic);
     let Some(from) = broker.metadata.topics.get(&stored) else {
         return;
     };
-    let id = QueueId { source, id: 0 };
+    let id = PopQueueId { source, id: 0 };
     let next = || {
         let consumption = broker.leases.find(group, topic)?;
         let book = consumption.lock()?;
@@ -149,7 +149,7 @@ fn to_pulls(broker: &Arc<State>, group: &str, topic: &str, source: Source) {
 }
 
 /// Moves what a group has left in the retry topic for pulls to those that it pops from.
-fn to_pops(broker: &Arc<State>, consumption: &Consumption) {
+fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicLeases) {
     let group = &*consumption.group;
     let stored = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
@@ -164,7 +164,7 @@ fn to_pops(broker: &Arc<State>, consumption: &Consumption) {
             let topic = record.property(property::RETRY_TOPIC);
             let topic = topic.and_then(|topic| std::str::from_utf8(topic).ok());
             let topic = topic.unwrap_or(&consumption.topic);
-            let target = Source::Retry.topic(group, topic).into_owned();
+            let target = PopSource::Retry.topic(group, topic).into_owned();
             Some((target, topic.to_owned()))
         });
     }
@@ -173,7 +173,7 @@ fn to_pops(broker: &Arc<State>, consumption: &Consumption) {
 /// Moves all messages behind the group's offset, or behind `next`, and commits the new offset. `target` returns the topic to
 /// which a message goes, and its original topic. Returns the new offset if something was moved.
 fn move_all(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     group: &str,
     from: &Topic,
     queue_id: i32,
@@ -190,7 +190,7 @@ fn move_all(
     let first = next.or(committed).unwrap_or(min).max(min);
     let mut at = first;
     while at < max {
-        let end = max.min(at + i64::try_from(MOST_AT_ONCE).unwrap_or(1));
+        let end = max.min(at + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
         let records: Vec<Bytes> = (at..end)
             .filter_map(|offset| record_at(broker, name, queue_id, offset))
             .collect();
@@ -214,11 +214,11 @@ fn move_all(
 
 /// Returns when the copies are on disk, so that the offset may be committed.
 fn copy(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     records: &[Bytes],
     target: impl Fn(&RecordView<'_>) -> Option<(String, String)>,
 ) -> Result<(), PutError> {
-    let era = broker.acks.era();
+    let era = broker.acks.epoch();
     let mut end = 0;
     for bytes in records {
         let Ok(record) = RecordView::parse(bytes) else {
@@ -235,7 +235,7 @@ fn copy(
     }
     broker.store.drive();
     broker.store.request_flush();
-    let is_safe = broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_PATIENCE);
+    let is_safe = broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
     match is_safe {
         true => Ok(()),
         false => Err(PutError::Busy("the log was not flushed in time")),

@@ -13,30 +13,30 @@ use store::PutError;
 use super::checkpoints;
 use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
 use super::leases::{self, record_at};
-use super::retries::{self, properties_on_the_way_back, with_original_topic};
-use super::worker::Worker;
-use crate::State;
-use crate::delivery::Target;
-use crate::leases::queue::{BatchId, Change};
-use crate::leases::record::Writer;
-use crate::leases::{Book, Consumption, QueueId, Reading, Source};
+use super::retries::{self, retry_properties, with_original_topic};
+use super::worker::ServiceThread;
+use crate::BrokerState;
+use crate::delivery::DeliveryTarget;
+use crate::leases::queue::{LeaseChange, PopBatchId};
+use crate::leases::record::LeaseRecordWriter;
+use crate::leases::{GroupTopicLeases, LeaseQueues, LeaseTableLoader, PopQueueId, PopSource};
 use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, LEASE_TOPIC, Topic};
 
 /// The consumer group whose offset says from where the leases must be read.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
 /// Interval of the periodic work: offsets, moved retries, summaries.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 /// The clock may be set, so the thread looks at it again after this time.
-const LOOK_AT_CLOCK: Duration = Duration::from_millis(500);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// While copies are not on disk, the thread looks again after this many ms.
-const SETTLE_EVERY: i64 = 100;
+const FLUSH_POLL_INTERVAL_MS: i64 = 100;
 /// Limit for the wait until the log is on disk; then the thread looks whether it must stop.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Messages and bytes that are copied together.
-const MOST_AT_ONCE: usize = 64;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BATCH_MESSAGES: usize = 64;
+const MAX_BYTES: usize = 1 << 20;
 /// Number of records that are read together.
 const UNITS: usize = 1_024;
 /// After this many records, and more than four for each lease, all leases are stored again. So a new master has little to
@@ -54,33 +54,33 @@ const NOT_COPIED: i64 = 600_000;
 const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 
 /// See the description of this file.
-pub(crate) struct Revival {
-    state: Arc<State>,
-    worker: Worker,
+pub(crate) struct PopReviveService {
+    state: Arc<BrokerState>,
+    worker: ServiceThread,
 }
 
 /// From where the leases must be read.
 #[derive(Default)]
-struct Progress {
+struct ReviveProgress {
     committed: i64,
     /// The next offset, and the position up to which the log must be safe before it is committed.
     proposed: Option<(i64, u64)>,
 }
 
 /// Messages of one batch whose lease has ended.
-type Ended = (QueueId, BatchId, Vec<i64>);
+type ExpiredBatch = (PopQueueId, PopBatchId, Vec<i64>);
 
-impl Revival {
-    pub(crate) fn new(state: &Arc<State>) -> Self {
+impl PopReviveService {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            worker: Worker::new("leases"),
+            worker: ServiceThread::new("leases"),
         }
     }
 
     /// A slave that acts for its master cannot store leases, so popped messages wait for the master.
-    pub(crate) fn start(self: &Arc<Self>, target: &Target) -> std::io::Result<()> {
-        if matches!(target, Target::OtherMasters(_)) {
+    pub(crate) fn start(self: &Arc<Self>, target: &DeliveryTarget) -> std::io::Result<()> {
+        if matches!(target, DeliveryTarget::OtherMasters(_)) {
             return Ok(());
         }
         let revival = Arc::clone(self);
@@ -89,8 +89,8 @@ impl Revival {
 
     /// Stops the thread and waits for it. Clears the leases, because another broker is now responsible for them.
     pub(crate) fn stop(&self) {
-        if self.worker.stop(|| self.state.leases.ring()) {
-            self.state.leases.forget();
+        if self.worker.stop(|| self.state.leases.wake_reviver()) {
+            self.state.leases.invalidate();
         }
     }
 
@@ -99,7 +99,7 @@ impl Revival {
     }
 
     fn run(&self) {
-        let State {
+        let BrokerState {
             node,
             store,
             acks,
@@ -108,32 +108,32 @@ impl Revival {
         } = &*self.state;
         let clock = &node.clock;
         let since = clock.monotonic();
-        let (mut tidied, mut progress) = (since, Progress::default());
+        let (mut tidied, mut progress) = (since, ReviveProgress::default());
         while !self.is_stopped() {
-            if !leases.is_known() {
+            if !leases.is_loaded() {
                 // First wait until everything that was received from the previous master is in its queues, and on disk.
                 // Otherwise a power cut could lose copies of messages whose offsets are committed soon.
                 let end = store.appended();
-                let is_complete = self.state.wait_written(end, acks.era())
-                    && store.wait_flushed(end, FLUSH_PATIENCE);
+                let is_complete = self.state.wait_written(end, acks.epoch())
+                    && store.wait_flushed(end, FLUSH_TIMEOUT);
                 if !is_complete || !self.read(&mut progress) {
                     std::thread::park_timeout(RETRY_AFTER);
                     continue;
                 }
             }
-            if clock.monotonic().saturating_sub(tidied) >= TIDY_EVERY {
+            if clock.monotonic().saturating_sub(tidied) >= HOUSEKEEPING_INTERVAL {
                 tidied = clock.monotonic();
-                self.tidy(&mut progress);
+                self.housekeep(&mut progress);
                 checkpoints::finish(&self.state, &self.worker);
-                retries::follow_groups(&self.state, since);
+                retries::migrate_retries(&self.state, since);
             }
             let now = clock.now_ms();
             leases.set_alarm(i64::MAX);
             let next = self.revive(now);
-            leases.ends_at(next);
+            leases.schedule_expiry(next);
             let most = match next {
-                i64::MAX => TIDY_EVERY,
-                _ => LOOK_AT_CLOCK,
+                i64::MAX => HOUSEKEEPING_INTERVAL,
+                _ => CLOCK_CHECK_INTERVAL,
             };
             if self.is_stopped() {
                 return;
@@ -143,26 +143,26 @@ impl Revival {
     }
 
     /// Restores the leases from the log. Returns false if that was interrupted.
-    fn read(&self, progress: &mut Progress) -> bool {
-        let State {
+    fn read(&self, progress: &mut ReviveProgress) -> bool {
+        let BrokerState {
             store,
             metadata,
             leases,
             ..
         } = &*self.state;
         let offsets = &metadata.offsets;
-        let era = leases.forget();
+        let era = leases.invalidate();
         let (min, max) = (
             store.min_offset(LEASE_TOPIC, 0),
             store.max_offset(LEASE_TOPIC, 0),
         );
         let begin = offsets.query(GROUP, LEASE_TOPIC, 0).unwrap_or(min);
         let begin = begin.min(max).max(min);
-        let mut reading = Reading::default();
+        let mut reading = LeaseTableLoader::default();
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.
         let mut queue_starts = HashMap::new();
-        let mut applies = |position: i64, group: &str, topic: &str, id: QueueId| {
+        let mut applies = |position: i64, group: &str, topic: &str, id: PopQueueId| {
             queue_starts
                 .entry((id.source.topic(group, topic).into_owned(), id.id))
                 .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1).pop())
@@ -201,10 +201,10 @@ impl Revival {
             // This also corrects an offset that lies beyond the end of the queue.
             let end = store.max_offset(&stored, id.id);
             leases.skip_to(offsets.query(group, &stored, id.id).unwrap_or(0));
-            leases.cut(end);
-            offsets.advance(group, &stored, id.id, leases.floor());
+            leases.truncate(end);
+            offsets.advance(group, &stored, id.id, leases.committable_offset());
         }
-        *progress = Progress {
+        *progress = ReviveProgress {
             committed: begin,
             proposed: None,
         };
@@ -221,20 +221,20 @@ impl Revival {
                 let Some(mut book) = consumption.lock() else {
                     break;
                 };
-                if self.settle(&consumption, &mut book) {
-                    next = next.min(now + SETTLE_EVERY);
+                if self.commit_durable(&consumption, &mut book) {
+                    next = next.min(now + FLUSH_POLL_INTERVAL_MS);
                 }
                 let (ended, is_free, due) = expired(&mut book, now);
                 drop(book);
                 if is_free {
-                    let Consumption { topic, group, .. } = &*consumption;
+                    let GroupTopicLeases { topic, group, .. } = &*consumption;
                     self.state.held.wake_pop(topic, group);
                 }
                 if ended.is_empty() {
                     next = next.min(due);
                     break;
                 }
-                let redelivery = Redelivery {
+                let redelivery = PopRedelivery {
                     broker: &self.state,
                     consumption: &consumption,
                     retries_in_place: 0,
@@ -258,14 +258,14 @@ impl Revival {
     }
 
     /// Commits offsets behind messages whose copies are safe now. Returns whether others are not.
-    fn settle(&self, consumption: &Consumption, book: &mut Book) -> bool {
+    fn commit_durable(&self, consumption: &GroupTopicLeases, book: &mut LeaseQueues) -> bool {
         let store = &self.state.store;
         let safe = store.flushed().min(store.confirm_offset());
-        let Consumption { group, topic, .. } = consumption;
+        let GroupTopicLeases { group, topic, .. } = consumption;
         let mut is_open = false;
         for (id, leases) in &mut book.queues {
             if leases.has_moved() {
-                leases.settle(safe);
+                leases.mark_durable(safe);
                 leases::commit(&self.state, group, topic, *id, leases);
                 is_open |= leases.has_moved();
             }
@@ -274,8 +274,8 @@ impl Revival {
     }
 
     /// Commits offsets, forgets groups without leases, and decides from where a new master must read the leases.
-    fn tidy(&self, progress: &mut Progress) {
-        let State {
+    fn housekeep(&self, progress: &mut ReviveProgress) {
+        let BrokerState {
             store,
             metadata,
             node,
@@ -292,7 +292,7 @@ impl Revival {
             let Some(mut book) = consumption.lock() else {
                 continue;
             };
-            let Consumption { group, topic, .. } = &*consumption;
+            let GroupTopicLeases { group, topic, .. } = &*consumption;
             for (id, leases) in &mut book.queues {
                 // This also commits what was skipped because no consumer wants it.
                 leases::commit(&self.state, group, topic, *id, leases);
@@ -339,8 +339,8 @@ impl Revival {
             let Some(book) = consumption.lock() else {
                 return Ok(None);
             };
-            let mut writer = Writer::default();
-            let mut append = |writer: &mut Writer| {
+            let mut writer = LeaseRecordWriter::default();
+            let mut append = |writer: &mut LeaseRecordWriter| {
                 if let Some(appended) = leases::store(&self.state, writer)? {
                     let first = summary.map_or(appended.queue_offset, |(first, _)| first);
                     summary = Some((first, appended.end));
@@ -363,18 +363,18 @@ impl Revival {
 }
 
 /// Moves messages whose lease has ended to the group's retry topic or dead-letter topic.
-pub(super) struct Redelivery<'a> {
-    pub(super) broker: &'a State,
-    pub(super) consumption: &'a Consumption,
+pub(super) struct PopRedelivery<'a> {
+    pub(super) broker: &'a BrokerState,
+    pub(super) consumption: &'a GroupTopicLeases,
     /// How often the messages were retried without leaving their queue, because it is ordered.
     pub(super) retries_in_place: i32,
 }
 
-impl Redelivery<'_> {
+impl PopRedelivery<'_> {
     /// Blocks until the copies are written.
-    pub(super) fn run(&self, ended: &[Ended]) -> Result<(), PutError> {
+    pub(super) fn run(&self, ended: &[ExpiredBatch]) -> Result<(), PutError> {
         let broker = self.broker;
-        let Consumption { group, topic, .. } = self.consumption;
+        let GroupTopicLeases { group, topic, .. } = self.consumption;
         let settings = broker.metadata.groups.find(group);
         let (mut found, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
         'read: for (queue, batch, offsets) in ended {
@@ -392,7 +392,7 @@ impl Redelivery<'_> {
                 };
                 bytes += record.len();
                 found.push((place, record));
-                if bytes >= MOST_BYTES {
+                if bytes >= MAX_BYTES {
                     break 'read;
                 }
             }
@@ -408,10 +408,10 @@ impl Redelivery<'_> {
         }
     }
 
-    fn release(&self, places: &[(QueueId, BatchId, i64)]) -> Result<(), PutError> {
-        let mut writer = Writer::default();
+    fn release(&self, places: &[(PopQueueId, PopBatchId, i64)]) -> Result<(), PutError> {
+        let mut writer = LeaseRecordWriter::default();
         for (queue, batch, offset) in places {
-            let claim = leases::Claim {
+            let claim = leases::LeasedMessageRef {
                 group: &self.consumption.group,
                 topic: &self.consumption.topic,
                 queue: *queue,
@@ -430,13 +430,13 @@ impl Redelivery<'_> {
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((QueueId, BatchId, i64), Bytes)],
+        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
     ) -> Result<(), PutError> {
         if found.is_empty() {
             return Ok(());
         }
         let broker = self.broker;
-        let Consumption { group, topic, .. } = self.consumption;
+        let GroupTopicLeases { group, topic, .. } = self.consumption;
         let records: Vec<RecordView<'_>> = found
             .iter()
             .filter_map(|(_, bytes)| RecordView::parse(bytes).ok())
@@ -450,20 +450,20 @@ impl Redelivery<'_> {
             .iter()
             .zip(found)
             .map(|(record, ((_, batch, _), _))| {
-                way_back(broker, settings, topic, record, batch.pop_time)
+                redelivery_topic(broker, settings, topic, record, batch.pop_time)
             })
             .collect::<Result<_, _>>()?;
 
-        let era = broker.acks.era();
+        let era = broker.acks.epoch();
         let Some(mut book) = self.consumption.lock() else {
             return Ok(());
         };
         // Some may have been acknowledged meanwhile.
-        let changes: Vec<Option<Change>> = found
+        let changes: Vec<Option<LeaseChange>> = found
             .iter()
             .map(|((queue, batch, offset), _)| book.queues.get(queue)?.release(*batch, *offset))
             .collect();
-        let mut writer = Writer::default();
+        let mut writer = LeaseRecordWriter::default();
         let texts: Vec<_> = copies
             .iter()
             .map(|(_, properties)| String::from_utf8_lossy(properties))
@@ -518,20 +518,20 @@ impl Redelivery<'_> {
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,
-        found: &[((QueueId, BatchId, i64), Bytes)],
+        found: &[((PopQueueId, PopBatchId, i64), Bytes)],
         error: &PutError,
     ) -> Result<(), PutError> {
         if let [((queue, batch, offset), _)] = found {
-            let Consumption { group, topic, .. } = self.consumption;
+            let GroupTopicLeases { group, topic, .. } = self.consumption;
             tracing::error!(%group, %topic, queue = queue.id, offset, %error, "a message that was not acknowledged cannot be copied to a retry topic");
-            let claim = leases::Claim {
+            let claim = leases::LeasedMessageRef {
                 group,
                 topic,
                 queue: *queue,
                 batch: *batch,
                 offset: *offset,
             };
-            let mut writer = Writer::default();
+            let mut writer = LeaseRecordWriter::default();
             leases::extend(self.broker, &claim, NOT_COPIED, &mut writer);
             return leases::store(self.broker, &mut writer).map(|_| ());
         }
@@ -542,9 +542,9 @@ impl Redelivery<'_> {
 }
 
 /// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease ends.
-fn expired(book: &mut Book, now: i64) -> (Vec<Ended>, bool, i64) {
+fn expired(book: &mut LeaseQueues, now: i64) -> (Vec<ExpiredBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
-    let mut rest = MOST_AT_ONCE;
+    let mut rest = MAX_BATCH_MESSAGES;
     for (id, leases) in &mut book.queues {
         let expired = leases.expired(now, rest);
         is_free |= expired.is_free;
@@ -552,14 +552,14 @@ fn expired(book: &mut Book, now: i64) -> (Vec<Ended>, bool, i64) {
             rest = rest.saturating_sub(offsets.len());
             ended.push((*id, batch, offsets));
         }
-        due = due.min(leases.due().unwrap_or(i64::MAX));
+        due = due.min(leases.next_expiry().unwrap_or(i64::MAX));
     }
     (ended, is_free, due)
 }
 
 /// The topic to which a message goes that was popped from `topic` and not acknowledged in time, and its properties there.
-pub(super) fn way_back(
-    broker: &State,
+pub(super) fn redelivery_topic(
+    broker: &BrokerState,
     settings: &SubscriptionGroupConfig,
     topic: &str,
     record: &RecordView<'_>,
@@ -569,8 +569,8 @@ pub(super) fn way_back(
     let is_dead = record.reconsume_times >= settings.retry_max_times;
     let name = match (is_dead, broker.node.config().enable_retry_topic_v2) {
         (true, _) => format!("{DLQ_GROUP_TOPIC_PREFIX}{group}").into(),
-        (false, true) => Source::RetryV2.topic(group, topic),
-        (false, false) => Source::Retry.topic(group, topic),
+        (false, true) => PopSource::RetryV2.topic(group, topic),
+        (false, false) => PopSource::Retry.topic(group, topic),
     };
     let properties = returned_properties(record, topic, pop_time, is_dead);
     Ok((own_topic(broker, &name)?, properties))
@@ -594,5 +594,5 @@ fn returned_properties(
         properties: &properties,
         ..*record
     };
-    properties_on_the_way_back(&returned, 0)
+    retry_properties(&returned, 0)
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use protocol::pull::PullHeader;
 use protocol::{request_code, response_code};
 use remoting::Connection;
-use remoting::server::Request;
+use remoting::server::RequestView;
 
-use crate::State;
+use crate::BrokerState;
 use crate::config::BrokerConfig;
-use crate::filter::{Filter, SUBSCRIBE_ALL};
+use crate::filter::{SUBSCRIBE_ALL, SubscriptionFilter};
 use crate::longpolling::PullJob;
-use crate::refused::{Refused as Refusal, forbidden};
-use crate::role::Role;
+use crate::request_error::{RequestError, forbidden};
+use crate::role::ReplicaRole;
 use crate::topic::perm;
 
 /// Bits of a pull's `sysFlag`.
@@ -37,35 +37,35 @@ pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
 /// Checks a pull in the same order as upstream `PullMessageProcessor` and returns what has to be read.
 pub(crate) fn check(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Connection,
     config: &BrokerConfig,
-    request: &Request<'_>,
-) -> Result<PullJob, Refusal> {
+    request: &RequestView<'_>,
+) -> Result<PullJob, RequestError> {
     let header = PullHeader::parse(&request.header)?;
     let role = broker.node.role.role();
     let may_read = match role {
-        Role::Master => true,
+        ReplicaRole::Master => true,
         // Name servers may show this slave in its master's place.
-        Role::Slave if config.enable_slave_acting_master => {
-            config.slave_read_enable || !broker.copies.master_answers()
+        ReplicaRole::Slave if config.enable_slave_acting_master => {
+            config.slave_read_enable || !broker.copies.is_master_reachable()
         }
-        Role::Slave => config.slave_read_enable,
-        Role::Undecided => false,
+        ReplicaRole::Slave => config.slave_read_enable,
+        ReplicaRole::Undecided => false,
     };
     if !may_read {
         let (code, remark) = match role {
-            Role::Slave => (
+            ReplicaRole::Slave => (
                 response_code::SYSTEM_BUSY,
                 "[REJECTREQUEST]system busy, start flow control for a while: this slave serves no pulls (slaveReadEnable)"
                     .to_owned(),
             ),
             _ => broker.not_master(),
         };
-        return Err(Refusal::new(code, remark));
+        return Err(RequestError::new(code, remark));
     }
     if !perm::is_readable(config.broker_permission) {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::BROKER,
             format!(
                 "the broker[{}] pulling message is forbidden",
@@ -74,7 +74,7 @@ pub(crate) fn check(
         ));
     }
     if request.header.code == request_code::LITE_PULL_MESSAGE && !config.lite_pull_message_enable {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::BROKER,
             format!(
                 "the broker[{}] for lite pull consumer is forbidden",
@@ -88,31 +88,31 @@ pub(crate) fn check(
         .groups
         .find_or_create(group, config.auto_create_subscription_group)
     else {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("subscription group [{group}] does not exist"),
         ));
     };
     if !group_config.consume_enable {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::GROUP,
             format!("subscription group no permission, {group}"),
         ));
     }
     let Some(topic) = broker.metadata.topics.get(&header.topic) else {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{}] not exist, apply first please!", header.topic),
         ));
     };
     if !perm::is_readable(topic.config.perm) {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::TOPIC,
             format!("the topic[{}] pulling message is forbidden", header.topic),
         ));
     }
     if !(0..topic.config.read_queue_nums).contains(&header.queue_id) {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SYSTEM_ERROR,
             format!(
                 "queueId[{}] is illegal, topic:[{}] topicConfig.readQueueNums:[{}] consumer:[{}]",
@@ -127,11 +127,19 @@ pub(crate) fn check(
     let queue = match topic.queue(&broker.store, header.queue_id) {
         Some(Ok(queue)) => Arc::clone(queue),
         Some(Err(error)) => {
-            return Err(Refusal::new(response_code::SYSTEM_ERROR, error.to_string()));
+            return Err(RequestError::new(
+                response_code::SYSTEM_ERROR,
+                error.to_string(),
+            ));
         }
-        None => return Err(Refusal::new(response_code::SYSTEM_ERROR, "no such queue")),
+        None => {
+            return Err(RequestError::new(
+                response_code::SYSTEM_ERROR,
+                "no such queue",
+            ));
+        }
     };
-    let commits = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == Role::Master;
+    let commits = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
     let outlived_log = commits && header.commit_offset > queue.max_offset();
     if commits {
         broker
@@ -182,13 +190,13 @@ pub(crate) fn check(
 
 /// Whether messages between the committed offset and the end of the queue may have been skipped by the filter of a push
 /// consumer.
-fn has_skipped(broker: &State, header: &PullHeader<'_>, filter: &Filter) -> bool {
+fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &SubscriptionFilter) -> bool {
     let committed = match header.sys_flag & flag::COMMIT_OFFSET {
         0 => 0,
         _ => header.commit_offset,
     };
     let group = &header.consumer_group;
-    !matches!(filter, Filter::All)
+    !matches!(filter, SubscriptionFilter::All)
         && header.queue_offset > committed
         && broker
             .clients
@@ -198,15 +206,15 @@ fn has_skipped(broker: &State, header: &PullHeader<'_>, filter: &Filter) -> bool
 }
 
 fn subscription(
-    broker: &State,
+    broker: &BrokerState,
     connection: &Connection,
     header: &PullHeader<'_>,
     config: &BrokerConfig,
-) -> Result<Filter, Refusal> {
+) -> Result<SubscriptionFilter, RequestError> {
     let group = &*header.consumer_group;
     if header.sys_flag & flag::SUBSCRIPTION != 0 {
         if header.sys_flag & flag::CLASS_FILTER != 0 {
-            return Err(Refusal::new(
+            return Err(RequestError::new(
                 response_code::SYSTEM_ERROR,
                 "class filters are not served",
             ));
@@ -215,14 +223,14 @@ fn subscription(
         return of_request(broker, config, kind, header.subscription.as_deref());
     }
     let Some(members) = broker.clients.consumers.group(group) else {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's group info not exist",
         ));
     };
     let group_config = broker.metadata.groups.find(group);
     if members.is_broadcasting() && group_config.is_some_and(|g| !g.consume_broadcast_enable) {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::BROADCASTING,
             format!("the consumer group[{group}] can not consume by broadcast way"),
         ));
@@ -232,7 +240,7 @@ fn subscription(
         .groups
         .is_forbidden(group, &header.topic, READ_FORBIDDEN_BIT)
     {
-        return Err(Refusal::forbidden(
+        return Err(RequestError::forbidden(
             forbidden::SUBSCRIPTION,
             format!(
                 "the consumer group[{group}] is forbidden for topic[{}]",
@@ -241,15 +249,15 @@ fn subscription(
         ));
     }
     let Some(subscription) = members.subscription(&header.topic) else {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's subscription not exist",
         ));
     };
     if subscription.sub_version < header.sub_version
-        && !members.has_told(connection.id(), &header.topic, header.sub_version)
+        && !members.has_reported_version(connection.id(), &header.topic, header.sub_version)
     {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_LATEST,
             "the consumer's subscription not latest",
         ));
@@ -260,7 +268,7 @@ fn subscription(
     } else {
         // The heartbeat that brought it was answered 0 (upstream `ConsumerFilterManager.build`).
         let filter = sql(broker, kind, &subscription.sub_string).map_err(|refused| {
-            Refusal::new(response_code::FILTER_DATA_NOT_EXIST, refused.remark)
+            RequestError::new(response_code::FILTER_DATA_NOT_EXIST, refused.remark)
         })?;
         by_properties(config, kind)?;
         Some(filter)
@@ -269,7 +277,7 @@ fn subscription(
         && members.is_pull()
         && !members.contains_connection(connection.id())
     {
-        return Err(Refusal::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_NOT_EXIST,
             "the consumer's group info not exist",
         ));
@@ -281,16 +289,16 @@ fn subscription(
         return tags(&subscription.sub_string);
     }
     let hashes = subscription.code_set.iter().map(|c| i64::from(*c));
-    Ok(Filter::Tags(hashes.collect()))
+    Ok(SubscriptionFilter::Tags(hashes.collect()))
 }
 
 /// The filter that a request contains.
 pub(crate) fn of_request(
-    broker: &State,
+    broker: &BrokerState,
     config: &BrokerConfig,
     kind: &str,
     expression: Option<&str>,
-) -> Result<Filter, Refusal> {
+) -> Result<SubscriptionFilter, RequestError> {
     if is_tag(kind) {
         return tags(expression.unwrap_or(SUBSCRIBE_ALL));
     }
@@ -303,18 +311,22 @@ fn is_tag(kind: &str) -> bool {
     kind.is_empty() || kind.eq_ignore_ascii_case(TAG)
 }
 
-fn tags(expression: &str) -> Result<Filter, Refusal> {
-    Filter::tags(expression).ok_or_else(|| {
-        Refusal::new(
+fn tags(expression: &str) -> Result<SubscriptionFilter, RequestError> {
+    SubscriptionFilter::tags(expression).ok_or_else(|| {
+        RequestError::new(
             response_code::SUBSCRIPTION_PARSE_FAILED,
             "parse the consumer's subscription failed",
         )
     })
 }
 
-fn sql(broker: &State, kind: &str, expression: &str) -> Result<Filter, Refusal> {
+fn sql(
+    broker: &BrokerState,
+    kind: &str,
+    expression: &str,
+) -> Result<SubscriptionFilter, RequestError> {
     let refused = |reason: &dyn std::fmt::Display| {
-        Refusal::new(
+        RequestError::new(
             response_code::SUBSCRIPTION_PARSE_FAILED,
             format!("parse the consumer's subscription failed: {reason}"),
         )
@@ -325,24 +337,26 @@ fn sql(broker: &State, kind: &str, expression: &str) -> Result<Filter, Refusal> 
         )));
     }
     let expression = broker.expressions.get(expression);
-    expression.map(Filter::Sql).map_err(|error| refused(&error))
+    expression
+        .map(SubscriptionFilter::Sql)
+        .map_err(|error| refused(&error))
 }
 
-fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), Refusal> {
+fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> {
     if config.enable_property_filter {
         return Ok(());
     }
-    Err(Refusal::system_error(format!(
+    Err(RequestError::system_error(format!(
         "The broker does not support consumer to filter message by {kind}"
     )))
 }
 
 /// What a consumer asks at its start: whether this broker can filter by its expression (upstream `ClientManageProcessor.checkClientConfig`).
 pub(crate) fn check_expression(
-    broker: &State,
+    broker: &BrokerState,
     kind: &str,
     expression: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestError> {
     if is_tag(kind) {
         return Ok(());
     }

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::URL_SAFE;
 use protocol::message::{find_property, set_property};
 use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
 
-use crate::State;
+use crate::BrokerState;
 use crate::config::BrokerConfig;
 
 /// The properties for the delivery time, in the order in which upstream checks them.
@@ -24,7 +24,7 @@ pub(crate) struct TimerRules {
 }
 
 impl TimerRules {
-    pub(crate) fn new(broker: &State, config: &BrokerConfig) -> Self {
+    pub(crate) fn new(broker: &BrokerState, config: &BrokerConfig) -> Self {
         Self {
             precision_ms: broker.timers.settings().precision_ms,
             max_delay_ms: i64::from(config.timer_max_delay_sec) * 1000,
@@ -34,7 +34,7 @@ impl TimerRules {
 
 /// The time is not a number or too late, or the message that should be recalled is already due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct IllegalTime;
+pub(crate) struct IllegalDeliveryTime;
 
 /// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once. A slot is delivered when the next
 /// one begins, so no message is early (upstream `HookUtils.transformTimerMessage`).
@@ -42,7 +42,7 @@ pub(crate) fn out_ms(
     properties: &[u8],
     now: i64,
     rules: &TimerRules,
-) -> Result<Option<i64>, IllegalTime> {
+) -> Result<Option<i64>, IllegalDeliveryTime> {
     // A delivered message that a client sends again with all its properties.
     if find_property(properties, TIMER_OUT_MS).is_some() {
         return Ok(None);
@@ -54,7 +54,9 @@ pub(crate) fn out_ms(
         return Ok(None);
     };
     let value = std::str::from_utf8(value).ok();
-    let value: i64 = value.and_then(|v| v.parse().ok()).ok_or(IllegalTime)?;
+    let value: i64 = value
+        .and_then(|v| v.parse().ok())
+        .ok_or(IllegalDeliveryTime)?;
     let deliver_at = match name {
         "TIMER_DELAY_SEC" => now.saturating_add(value.saturating_mul(1000)),
         "TIMER_DELAY_MS" => now.saturating_add(value),
@@ -62,12 +64,12 @@ pub(crate) fn out_ms(
     };
     if deliver_at <= now {
         return match find_property(properties, TIMER_DEL_UNIQKEY) {
-            Some(_) => Err(IllegalTime),
+            Some(_) => Err(IllegalDeliveryTime),
             None => Ok(None),
         };
     }
     if deliver_at - now > rules.max_delay_ms {
-        return Err(IllegalTime);
+        return Err(IllegalDeliveryTime);
     }
     Ok(Some(
         (deliver_at - 1).div_euclid(rules.precision_ms) * rules.precision_ms,
@@ -181,15 +183,15 @@ mod tests {
             ),
             (&[("KEYS", "k")], Ok(None)),
             // Never.
-            (&[("TIMER_DELAY_SEC", "259201")], Err(IllegalTime)),
+            (&[("TIMER_DELAY_SEC", "259201")], Err(IllegalDeliveryTime)),
             (
                 &[("TIMER_DELAY_SEC", "9223372036854775807")],
-                Err(IllegalTime),
+                Err(IllegalDeliveryTime),
             ),
-            (&[("TIMER_DELAY_SEC", "soon")], Err(IllegalTime)),
+            (&[("TIMER_DELAY_SEC", "soon")], Err(IllegalDeliveryTime)),
             (
                 &[("TIMER_DELIVER_MS", "5"), ("TIMER_DEL_UNIQKEY", "T+k")],
-                Err(IllegalTime),
+                Err(IllegalDeliveryTime),
             ),
         ] {
             assert_eq!(

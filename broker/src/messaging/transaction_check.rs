@@ -14,23 +14,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
-use protocol::message::{MessageId, Record, RecordView};
+use protocol::message::{MessageId, MessageRecord, RecordView};
 use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::PutError;
 
-use super::half_queue::{Move, move_half_messages};
-use super::transactions::{HalfMessage, Round, Verdict, op_fates};
-use super::worker::Worker;
-use crate::State;
-use crate::delivery::Target;
-use crate::half_messages::{Ends, HalfOffset, Progress, Reading};
+use super::half_queue::{HalfMessageMove, move_half_messages};
+use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
+use super::worker::ServiceThread;
+use crate::BrokerState;
+use crate::delivery::DeliveryTarget;
+use crate::half_messages::{HalfOffset, HalfTableLoader, TransactionOffsets, TransactionQueueEnds};
 use crate::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 
 /// The consumer group that commits the offsets of both queues.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
 /// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals are read again.
-const ADVANCE_EVERY: Duration = Duration::from_secs(5);
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of op messages before the committed offset that are also read after a restart, so that a repeated commit is
 /// recognized.
 const OPS_READ_AGAIN: i64 = 10_000;
@@ -41,7 +41,7 @@ const BATCH_MESSAGES: usize = 64;
 const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open one, it is copied to the end of the queue, so that the committed offsets
 /// can move past it.
-const MOST_BEHIND: i64 = 200_000;
+const MAX_BEHIND: i64 = 200_000;
 /// Largest number of remembered half messages that must not be checked before their own time. Further ones are read
 /// from the log in every round.
 const MAX_IMMUNE: usize = 1 << 20;
@@ -49,39 +49,39 @@ const MAX_IMMUNE: usize = 1 << 20;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Pause for each question that was sent. A Java producer answers them one after the other, and drops questions if more
 /// than 2,000 are waiting (`checkRequestHoldMax`).
-const ASK_EVERY: Duration = Duration::from_micros(200);
+const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 /// If a producer has more unread bytes than this, another one of its group is asked, or the producer is asked in the
 /// next round.
 const MAX_UNREAD: usize = 16 << 20;
 
 /// Asks producers for their decisions while this broker is the master.
-pub(crate) struct TransactionCheck {
-    state: Arc<State>,
-    worker: Worker,
+pub(crate) struct TransactionCheckService {
+    state: Arc<BrokerState>,
+    worker: ServiceThread,
 }
 
 /// A half message that must not be checked before a time, in milliseconds since 1970.
 #[derive(Clone, Copy)]
-struct Immune {
+struct CheckImmunity {
     until: i64,
     phy_offset: u64,
 }
 
-type ImmuneMessages = HashMap<i64, Immune>;
+type ImmuneMessages = HashMap<i64, CheckImmunity>;
 
-impl TransactionCheck {
-    pub(crate) fn new(state: &Arc<State>) -> Self {
+impl TransactionCheckService {
+    pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         Self {
             state: Arc::clone(state),
-            worker: Worker::new("transactions"),
+            worker: ServiceThread::new("transactions"),
         }
     }
 
-    pub(crate) fn start(self: &Arc<Self>, target: Target) -> std::io::Result<()> {
+    pub(crate) fn start(self: &Arc<Self>, target: DeliveryTarget) -> std::io::Result<()> {
         let check = Arc::clone(self);
         self.worker.start(move || match target {
-            Target::OwnLog => check.run(),
-            Target::OtherMasters(others) => check.escape(&*others),
+            DeliveryTarget::OwnLog => check.run(),
+            DeliveryTarget::OtherMasters(others) => check.escape(&*others),
         })
     }
 
@@ -89,7 +89,7 @@ impl TransactionCheck {
     /// for them.
     pub(crate) fn stop(&self) {
         if self.worker.stop(|| self.state.half_messages.wake()) {
-            self.state.half_messages.forget();
+            self.state.half_messages.invalidate();
         }
     }
 
@@ -103,11 +103,11 @@ impl TransactionCheck {
         let mut immune = ImmuneMessages::new();
         let mut last_round = clock.monotonic();
         while !self.is_stopped() {
-            if !table.is_known() {
+            if !table.is_loaded() {
                 immune.clear();
                 // First wait until everything that was received from the previous master is in its queues.
                 let (store, acks) = (&self.state.store, &self.state.acks);
-                let is_complete = self.state.wait_written(store.appended(), acks.era());
+                let is_complete = self.state.wait_written(store.appended(), acks.epoch());
                 if !is_complete || !self.read_queues() {
                     std::thread::park_timeout(RETRY_AFTER);
                     continue;
@@ -117,38 +117,38 @@ impl TransactionCheck {
             let next_round = last_round + Duration::from_millis(interval.unsigned_abs());
             if clock.monotonic() >= next_round {
                 last_round = clock.monotonic();
-                if let Err(error) = self.round(&mut immune) {
+                if let Err(error) = self.check_round(&mut immune) {
                     tracing::warn!(%error, "producers are asked for open transactions in the next round");
                 }
             }
             self.advance();
             let interval = Duration::from_millis(interval.unsigned_abs());
             let rest = (last_round + interval).saturating_sub(clock.monotonic());
-            table.wait_forgotten(self.worker.stopped(), rest.min(ADVANCE_EVERY));
+            table.wait_invalidated(self.worker.stopped(), rest.min(ADVANCE_INTERVAL));
         }
     }
 
     /// Reads the states of the half messages from the two queues. Returns false if that was interrupted.
     fn read_queues(&self) -> bool {
-        let State {
+        let BrokerState {
             store,
             metadata,
             half_messages,
             ..
         } = &*self.state;
-        let era = half_messages.forget();
+        let era = half_messages.invalidate();
         let committed = |topic| {
             let (min, max) = (store.min_offset(topic, 0), store.max_offset(topic, 0));
             let offset = metadata.offsets.query(GROUP, topic, 0).unwrap_or(min);
             offset.min(max).max(min)
         };
-        let begin = Progress {
+        let begin = TransactionOffsets {
             half: committed(TRANS_HALF_TOPIC),
             op: committed(TRANS_OP_HALF_TOPIC),
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let op_end = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
-        let mut reading = Reading::new(begin, half_end);
+        let mut reading = HalfTableLoader::new(begin, half_end);
         let mut next = (begin.op - OPS_READ_AGAIN).max(store.min_offset(TRANS_OP_HALF_TOPIC, 0));
         while next < op_end && !self.is_stopped() {
             let units = store.query_consume_queue(TRANS_OP_HALF_TOPIC, 0, next, UNITS);
@@ -164,12 +164,12 @@ impl TransactionCheck {
                 let Ok(op) = RecordView::parse(&bytes) else {
                     continue;
                 };
-                for (offset, fate) in op_fates(&op) {
+                for (offset, fate) in op_states(&op) {
                     reading.op(offset, fate);
                 }
             }
         }
-        reading.sent_elsewhere(half_messages.elsewhere());
+        reading.finish_escaped(half_messages.escaped_range());
         let is_read = !self.is_stopped() && half_messages.replace(reading, era);
         if is_read {
             let open = half_messages.count(half_end);
@@ -181,13 +181,14 @@ impl TransactionCheck {
     /// Commits new offsets of half queue and op queue, if there are any.
     fn advance(&self) {
         let store = &self.state.store;
-        let ends = Ends {
+        let ends = TransactionQueueEnds {
             op: store.max_offset(TRANS_OP_HALF_TOPIC, 0),
             half: store.max_offset(TRANS_HALF_TOPIC, 0),
             log: store.appended(),
         };
         let safe = store.flushed().min(store.confirm_offset());
-        if let Some(Progress { half, op }) = self.state.half_messages.advance(ends, safe) {
+        if let Some(TransactionOffsets { half, op }) = self.state.half_messages.advance(ends, safe)
+        {
             let offsets = &self.state.metadata.offsets;
             offsets.commit(GROUP, TRANS_HALF_TOPIC, 0, half);
             offsets.commit(GROUP, TRANS_OP_HALF_TOPIC, 0, op);
@@ -195,10 +196,10 @@ impl TransactionCheck {
     }
 
     /// Checks all half messages that are open at the start of the round, up to the first that is too new.
-    fn round(&self, immune: &mut ImmuneMessages) -> Result<(), PutError> {
-        let State { node, store, .. } = &*self.state;
+    fn check_round(&self, immune: &mut ImmuneMessages) -> Result<(), PutError> {
+        let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
-        let round = Round {
+        let round = TransactionCheckParams {
             now_ms: node.clock.now_ms(),
             time_out_ms: config.transaction_time_out,
             check_max: config.transaction_check_max,
@@ -206,7 +207,7 @@ impl TransactionCheck {
         };
         let end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut from = 0;
-        let mut batch = Batch::default();
+        let mut batch = HalfMoveBatch::default();
         'round: loop {
             let offsets = self.state.half_messages.open(from, end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
@@ -223,7 +224,7 @@ impl TransactionCheck {
                 }
                 immune.remove(&offset);
                 let Some(bytes) = self.half_message_at(offset) else {
-                    self.state.half_messages.leave(
+                    self.state.half_messages.mark_moved(
                         HalfOffset {
                             own: offset,
                             origin: offset,
@@ -238,20 +239,22 @@ impl TransactionCheck {
                 };
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let to = match half.examine(&round) {
-                    Verdict::EndRound => break 'round,
-                    Verdict::GiveUp => Move::GiveUp,
-                    Verdict::Check(times)
-                        if matches!(self.producer(&half, times), Producer::Busy) =>
+                    TransactionCheckAction::EndRound => break 'round,
+                    TransactionCheckAction::GiveUp => HalfMessageMove::GiveUp,
+                    TransactionCheckAction::Check(times)
+                        if matches!(self.producer(&half, times), ProducerAvailability::Busy) =>
                     {
                         break 'round;
                     }
-                    Verdict::Check(times) => Move::Check(times),
-                    Verdict::Wait(_) if self.is_left_behind(offset, phy_offset, end) => {
-                        Move::Forward
+                    TransactionCheckAction::Check(times) => HalfMessageMove::Check(times),
+                    TransactionCheckAction::Wait(_)
+                        if self.is_left_behind(offset, phy_offset, end) =>
+                    {
+                        HalfMessageMove::Forward
                     }
-                    Verdict::Wait(until) => {
+                    TransactionCheckAction::Wait(until) => {
                         if immune.len() < MAX_IMMUNE {
-                            immune.insert(offset, Immune { until, phy_offset });
+                            immune.insert(offset, CheckImmunity { until, phy_offset });
                         }
                         continue;
                     }
@@ -259,11 +262,11 @@ impl TransactionCheck {
                 batch.bytes += bytes.len();
                 batch.moves.push((bytes, to));
                 if batch.moves.len() == BATCH_MESSAGES || batch.bytes >= BATCH_BYTES {
-                    self.carry_out(&std::mem::take(&mut batch))?;
+                    self.execute_batch(&std::mem::take(&mut batch))?;
                 }
             }
         }
-        self.carry_out(&batch)
+        self.execute_batch(&batch)
     }
 
     /// Reads the record at an offset of the half queue.
@@ -282,28 +285,31 @@ impl TransactionCheck {
         let store = &self.state.store;
         let (oldest, newest) = (store.min_phy_offset(), store.confirm_offset());
         let log = newest.saturating_sub(oldest);
-        end - offset > MOST_BEHIND
+        end - offset > MAX_BEHIND
             || (log > 2 * store.segment_size() && phy_offset < oldest + log / 2)
     }
 
     /// Appends the copies, waits until they are in their queues, and asks the producers.
-    fn carry_out(&self, batch: &Batch) -> Result<(), PutError> {
+    fn execute_batch(&self, batch: &HalfMoveBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let moves: Vec<(HalfMessage<'_>, Move)> = batch
+        let moves: Vec<(HalfMessage<'_>, HalfMessageMove)> = batch
             .moves
             .iter()
             .filter_map(|(bytes, to)| Some((HalfMessage::parse(bytes)?, *to)))
-            .filter(|(half, _)| table.leave(half.offset, end))
+            .filter(|(half, _)| table.mark_moved(half.offset, end))
             .collect();
         self.carry_out_moves(&moves)
     }
 
-    fn carry_out_moves(&self, moves: &[(HalfMessage<'_>, Move)]) -> Result<(), PutError> {
+    fn carry_out_moves(
+        &self,
+        moves: &[(HalfMessage<'_>, HalfMessageMove)],
+    ) -> Result<(), PutError> {
         if moves.is_empty() {
             return Ok(());
         }
-        let era = self.state.acks.era();
+        let era = self.state.acks.epoch();
         let appended = match move_half_messages(&self.state, moves) {
             Ok(appended) => appended,
             Err(
@@ -337,20 +343,20 @@ impl TransactionCheck {
         let mut asked = 0;
         for (at, (half, to)) in moves.iter().enumerate() {
             match to {
-                Move::Check(times) => {
+                HalfMessageMove::Check(times) => {
                     let Some(copy) = appended.records.get(at) else {
                         continue;
                     };
-                    let place = Place {
+                    let place = HalfMessagePosition {
                         queue_offset: copy.queue_offset,
                         phy_offset: i64::try_from(copy.phy_offset).unwrap_or(i64::MAX),
                         store_timestamp: appended.store_timestamp,
                         store_host: self.state.node.store_host(),
                     };
                     let properties = half.copied_properties(Some(*times));
-                    asked += u32::from(self.ask(half, *times, &place, &properties));
+                    asked += u32::from(self.send_check_request(half, *times, &place, &properties));
                 }
-                Move::GiveUp => {
+                HalfMessageMove::GiveUp => {
                     tracing::warn!(
                         topic = half.topic,
                         group = half.group,
@@ -358,16 +364,16 @@ impl TransactionCheck {
                         "a half message was checked too often, or is too old: moved to TRANS_CHECK_MAX_TIME_TOPIC"
                     );
                 }
-                Move::Forward => {}
+                HalfMessageMove::Forward => {}
             }
         }
         if asked > 0 {
-            std::thread::park_timeout(ASK_EVERY * asked);
+            std::thread::park_timeout(PAUSE_PER_CHECK * asked);
         }
         Ok(())
     }
 
-    fn reopen(&self, moves: &[(HalfMessage<'_>, Move)]) {
+    fn reopen(&self, moves: &[(HalfMessage<'_>, HalfMessageMove)]) {
         for (half, _) in moves {
             self.state.half_messages.reopen(half.offset);
         }
@@ -375,30 +381,36 @@ impl TransactionCheck {
 
     /// Handles a half message that is too large to be copied. This happens if the properties have no space for the
     /// number of checks, or if `maxMessageSize` was lowered. Its producer is asked in every round.
-    fn cannot_be_copied(&self, half: &HalfMessage<'_>, to: Move, error: &PutError) {
+    fn cannot_be_copied(&self, half: &HalfMessage<'_>, to: HalfMessageMove, error: &PutError) {
         tracing::warn!(topic = half.topic, offset = half.offset.own, %error, "a half message cannot be copied");
-        if to == Move::GiveUp {
+        if to == HalfMessageMove::GiveUp {
             return;
         }
         self.state.half_messages.reopen(half.offset);
         let record = &half.record;
-        let place = Place {
+        let place = HalfMessagePosition {
             queue_offset: record.queue_offset,
             phy_offset: record.physical_offset,
             store_timestamp: record.store_timestamp,
             store_host: record.store_host,
         };
         let round = half.check_times().saturating_add(1);
-        self.ask(half, round, &place, record.properties);
+        self.send_check_request(half, round, &place, record.properties);
     }
 
     /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if none was asked. The check
     /// still counts then, as in upstream.
-    fn ask(&self, half: &HalfMessage<'_>, times: i32, place: &Place, properties: &[u8]) -> bool {
+    fn send_check_request(
+        &self,
+        half: &HalfMessage<'_>,
+        times: i32,
+        place: &HalfMessagePosition,
+        properties: &[u8],
+    ) -> bool {
         if self.state.half_messages.is_finished(half.offset) {
             return false;
         }
-        let Producer::Ready(connection) = self.producer(half, times) else {
+        let ProducerAvailability::Ready(connection) = self.producer(half, times) else {
             tracing::debug!(
                 group = half.group,
                 "no producer is there to be asked for an open transaction"
@@ -407,7 +419,7 @@ impl TransactionCheck {
         };
         let half_message = &half.record;
         // Send the message under its real topic, as the producer sent it.
-        let record = Record {
+        let record = MessageRecord {
             queue_id: half.queue_id,
             flag: half_message.flag,
             queue_offset: place.queue_offset,
@@ -451,7 +463,7 @@ impl TransactionCheck {
 
     /// Chooses the producer to ask. Each check asks the next one of the group, because some may not be able to answer,
     /// for example a producer of normal messages with the same group name.
-    fn producer(&self, half: &HalfMessage<'_>, times: i32) -> Producer {
+    fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
         let turn = half.offset.origin.wrapping_add(times.into());
         let turn = usize::try_from(turn).unwrap_or(0);
@@ -462,23 +474,23 @@ impl TransactionCheck {
             .filter(|connection| connection.is_open())
             .collect();
         let is_any = !open.is_empty();
-        match open.into_iter().find(|one| one.unread() < MAX_UNREAD) {
-            Some(connection) => Producer::Ready(connection),
-            None if is_any => Producer::Busy,
-            None => Producer::Absent,
+        match open.into_iter().find(|one| one.unsent_bytes() < MAX_UNREAD) {
+            Some(connection) => ProducerAvailability::Ready(connection),
+            None if is_any => ProducerAvailability::Busy,
+            None => ProducerAvailability::Absent,
         }
     }
 }
 
 /// Half messages that are copied together.
 #[derive(Default)]
-struct Batch {
-    moves: Vec<(Bytes, Move)>,
+struct HalfMoveBatch {
+    moves: Vec<(Bytes, HalfMessageMove)>,
     bytes: usize,
 }
 
 /// The place of the copy that the producer is asked about.
-struct Place {
+struct HalfMessagePosition {
     queue_offset: i64,
     phy_offset: i64,
     store_timestamp: i64,
@@ -486,7 +498,7 @@ struct Place {
 }
 
 /// The producer of a group that can be asked, if any.
-enum Producer {
+enum ProducerAvailability {
     Ready(Arc<Connection>),
     /// All producers of the group have too many unread bytes.
     Busy,

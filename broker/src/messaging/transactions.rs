@@ -7,7 +7,7 @@ use protocol::message::{
     RecordView, find_property, property, push_property, remove_property, set_property, sys_flag,
 };
 
-use crate::half_messages::{Fate, HalfOffset};
+use crate::half_messages::{HalfMessageState, HalfOffset};
 use crate::topic::TRANS_HALF_TOPIC;
 
 /// Tag of an op message (upstream `TransactionalMessageUtil.REMOVETAG`).
@@ -15,14 +15,14 @@ pub(crate) const REMOVE_TAG: &str = "d";
 
 /// The decision of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
+pub(crate) enum TransactionDecision {
     Commit,
     Rollback,
     /// The producer does not know yet and will be asked again.
     Unknown,
 }
 
-impl Decision {
+impl TransactionDecision {
     /// Parses `commitOrRollback`. Its values are those of the transaction bits in `sysFlag`.
     pub(crate) fn of(code: i32) -> Option<Self> {
         match code {
@@ -148,13 +148,13 @@ impl<'a> HalfMessage<'a> {
     }
 
     /// Decides what to do with this half message in a round of checks.
-    pub(crate) fn examine(&self, round: &Round) -> Verdict {
+    pub(crate) fn examine(&self, round: &TransactionCheckParams) -> TransactionCheckAction {
         let record = &self.record;
         let times = self.check_times();
         // The producer's clock may be wrong, so its time does not count.
         let too_old = record.store_timestamp < round.now_ms.saturating_sub(round.reserved_ms);
         if times >= round.check_max || too_old {
-            return Verdict::GiveUp;
+            return TransactionCheckAction::GiveUp;
         }
         // For the original message, use the time at which the broker stored it. A copy keeps only the producer's time.
         let since = match self.check_times {
@@ -169,16 +169,18 @@ impl<'a> HalfMessage<'a> {
             .filter(|seconds: &i64| *seconds >= 0)
             .map(|seconds| seconds.saturating_mul(1_000));
         match immunity_ms {
-            Some(immunity) if is_within(immunity) => Verdict::Wait(since.saturating_add(immunity)),
-            None if times == 0 && is_within(round.time_out_ms) => Verdict::EndRound,
-            _ => Verdict::Check(times.saturating_add(1)),
+            Some(immunity) if is_within(immunity) => {
+                TransactionCheckAction::Wait(since.saturating_add(immunity))
+            }
+            None if times == 0 && is_within(round.time_out_ms) => TransactionCheckAction::EndRound,
+            _ => TransactionCheckAction::Check(times.saturating_add(1)),
         }
     }
 }
 
 /// The time and the settings for one round of checks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Round {
+pub(crate) struct TransactionCheckParams {
     pub(crate) now_ms: i64,
     /// `transactionTimeOut`.
     pub(crate) time_out_ms: i64,
@@ -190,7 +192,7 @@ pub(crate) struct Round {
 
 /// What to do with an open half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum TransactionCheckAction {
     /// Move it to TRANS_CHECK_MAX_TIME_TOPIC, because it was checked too often or is too old.
     GiveUp,
     /// Nothing. It is too new, and so are all later ones.
@@ -203,10 +205,10 @@ pub(crate) enum Verdict {
 
 /// The properties of an op message. If the half message was only copied, they also contain the number of checks, which
 /// upstream ignores.
-pub(crate) fn op_properties(fate: Fate, check_times: i32) -> Vec<u8> {
+pub(crate) fn op_properties(fate: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());
-    if fate == Fate::Moved {
+    if fate == HalfMessageState::Moved {
         let times = check_times.to_string();
         push_property(
             &mut properties,
@@ -219,11 +221,13 @@ pub(crate) fn op_properties(fate: Fate, check_times: i32) -> Vec<u8> {
 
 /// The half messages that an op message refers to, and their states. The op messages of 4.9 contain one offset; those
 /// of 5.x contain several, each followed by a comma.
-pub(crate) fn op_fates<'a>(record: &RecordView<'a>) -> impl Iterator<Item = (i64, Fate)> + use<'a> {
+pub(crate) fn op_states<'a>(
+    record: &RecordView<'a>,
+) -> impl Iterator<Item = (i64, HalfMessageState)> + use<'a> {
     let tag = record.property(property::TAGS);
     let fate = match record.property(property::TRANSACTION_CHECK_TIMES) {
-        Some(_) => Fate::Moved,
-        None => Fate::Finished,
+        Some(_) => HalfMessageState::Moved,
+        None => HalfMessageState::Finished,
     };
     let body = match tag {
         Some(tag) if tag == REMOVE_TAG.as_bytes() => record.body,
@@ -237,7 +241,7 @@ pub(crate) fn op_fates<'a>(record: &RecordView<'a>) -> impl Iterator<Item = (i64
 
 #[cfg(test)]
 mod tests {
-    use protocol::message::Record;
+    use protocol::message::MessageRecord;
 
     use super::*;
 
@@ -246,7 +250,7 @@ mod tests {
     fn record(topic: &str, body: &[u8], properties: &[u8], stored: i64) -> Vec<u8> {
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut bytes = Vec::new();
-        Record {
+        MessageRecord {
             queue_id: 0,
             flag: 7,
             queue_offset: 5,
@@ -274,8 +278,8 @@ mod tests {
         record(TRANS_HALF_TOPIC, b"x", &properties, stored)
     }
 
-    fn round(now_ms: i64) -> Round {
-        Round {
+    fn round(now_ms: i64) -> TransactionCheckParams {
+        TransactionCheckParams {
             now_ms,
             time_out_ms: 6_000,
             check_max: 15,
@@ -283,7 +287,7 @@ mod tests {
         }
     }
 
-    fn examine(more: &str, age_ms: i64) -> Verdict {
+    fn examine(more: &str, age_ms: i64) -> TransactionCheckAction {
         let now = 1_800_000_000_000;
         let bytes = half(more, now - age_ms);
         HalfMessage::parse(&bytes).unwrap().examine(&round(now))
@@ -315,51 +319,61 @@ mod tests {
     #[test]
     fn a_half_message_is_checked_when_its_time_has_come() {
         for (what, more, age, verdict) in [
-            ("young", "", 5_999, Verdict::EndRound),
-            ("due", "", 6_000, Verdict::Check(1)),
+            ("young", "", 5_999, TransactionCheckAction::EndRound),
+            ("due", "", 6_000, TransactionCheckAction::Check(1)),
             (
                 "a clock that runs back a little",
                 "",
                 -100,
-                Verdict::EndRound,
+                TransactionCheckAction::EndRound,
             ),
-            ("a clock that was set back", "", -MINUTE, Verdict::Check(1)),
+            (
+                "a clock that was set back",
+                "",
+                -MINUTE,
+                TransactionCheckAction::Check(1),
+            ),
             (
                 "checked before",
                 "TRANSACTION_CHECK_TIMES\u{1}3\u{2}",
                 10,
-                Verdict::Check(4),
+                TransactionCheckAction::Check(4),
             ),
             (
                 "checked too often",
                 "TRANSACTION_CHECK_TIMES\u{1}15\u{2}",
                 10,
-                Verdict::GiveUp,
+                TransactionCheckAction::GiveUp,
             ),
-            ("too old", "", 73 * 60 * MINUTE, Verdict::GiveUp),
+            (
+                "too old",
+                "",
+                73 * 60 * MINUTE,
+                TransactionCheckAction::GiveUp,
+            ),
             (
                 "immune",
                 "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}60\u{2}",
                 MINUTE - 1,
-                Verdict::Wait(1_800_000_000_001),
+                TransactionCheckAction::Wait(1_800_000_000_001),
             ),
             (
                 "no longer immune",
                 "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}60\u{2}",
                 MINUTE,
-                Verdict::Check(1),
+                TransactionCheckAction::Check(1),
             ),
             (
                 "immune for less than the others wait",
                 "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}1\u{2}",
                 1_000,
-                Verdict::Check(1),
+                TransactionCheckAction::Check(1),
             ),
             (
                 "upstream reads -1 as no immunity of its own",
                 "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}-1\u{2}",
                 1_000,
-                Verdict::EndRound,
+                TransactionCheckAction::EndRound,
             ),
         ] {
             assert_eq!(examine(more, age), verdict, "{what}");
@@ -372,7 +386,7 @@ mod tests {
         let bytes = half("", now - 6_000);
         let mut half = HalfMessage::parse(&bytes).unwrap();
         half.record.born_timestamp = 0;
-        assert_eq!(half.examine(&round(now)), Verdict::Check(1));
+        assert_eq!(half.examine(&round(now)), TransactionCheckAction::Check(1));
     }
 
     #[test]
@@ -397,15 +411,18 @@ mod tests {
     fn op_messages_of_all_brokers_are_read() {
         let read = |body: &[u8], properties: &[u8]| {
             let bytes = record("RMQ_SYS_TRANS_OP_HALF_TOPIC", body, properties, 0);
-            op_fates(&RecordView::parse(&bytes).unwrap()).collect::<Vec<_>>()
+            op_states(&RecordView::parse(&bytes).unwrap()).collect::<Vec<_>>()
         };
-        let ours = op_properties(Fate::Finished, 0);
-        assert_eq!(read(b"123", &ours), [(123, Fate::Finished)]);
-        let renewed = op_properties(Fate::Moved, 1);
-        assert_eq!(read(b"123", &renewed), [(123, Fate::Moved)]);
+        let ours = op_properties(HalfMessageState::Finished, 0);
+        assert_eq!(read(b"123", &ours), [(123, HalfMessageState::Finished)]);
+        let renewed = op_properties(HalfMessageState::Moved, 1);
+        assert_eq!(read(b"123", &renewed), [(123, HalfMessageState::Moved)]);
         assert_eq!(
             read(b"123,124,", b"WAIT\x01true\x02TAGS\x01d\x02"),
-            [(123, Fate::Finished), (124, Fate::Finished)]
+            [
+                (123, HalfMessageState::Finished),
+                (124, HalfMessageState::Finished)
+            ]
         );
         assert_eq!(read(b"123", b"WAIT\x01true\x02TAGS\x01d").len(), 1);
         assert!(read(b"123", b"TAGS\x01x\x02").is_empty());

@@ -7,13 +7,13 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 
 /// Starts and stops one thread, as often as needed.
-pub(crate) struct Worker {
+pub(crate) struct ServiceThread {
     name: &'static str,
     stopped: AtomicBool,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Worker {
+impl ServiceThread {
     /// `name` is the name of the thread.
     pub(crate) fn new(name: &'static str) -> Self {
         Self {

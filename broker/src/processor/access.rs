@@ -1,6 +1,6 @@
 //! Access control: what each request needs, and the check before it is served.
 //!
-//! The table of requests (`routes.rs`) has the [`Needs`] of each. The decision itself is in [`crate::access`].
+//! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself is in [`crate::access`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -14,20 +14,22 @@ use protocol::body::{
 };
 use protocol::{HeaderView, json, request_code as code, response_code};
 use remoting::Connection;
-use remoting::server::Request;
-use remoting::signature::{Secret, Signed};
+use remoting::server::RequestView;
+use remoting::signature::{SignedRequest, SigningKey};
 use tokio_util::sync::CancellationToken;
 
-use super::answer::Refused;
+use super::handler::RequestError;
 use super::routes;
-use crate::State;
+use crate::BrokerState;
 use crate::access::plain::PlainAcl;
-use crate::access::{Actions, Denied, Kind, Refusals, Resource, Wanted};
+use crate::access::{
+    AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType,
+};
 use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
 use crate::users::UserManager;
 
 /// Interval in which the files with accounts are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk with them.
 const LINES_PER_SECOND: u32 = 100;
 /// Stands for a topic or group that a request should name but does not.
@@ -35,16 +37,16 @@ const UNNAMED: &str = "*";
 
 /// What decides who may send which request.
 #[derive(Clone)]
-pub(crate) enum Guard {
+pub(crate) enum Authorizer {
     /// The accounts of `plain_acl.yml`.
     Plain(Arc<PlainAcl>),
     /// The users of 5.3, and the name of this cluster.
     Users(Arc<UserManager>, Arc<str>),
 }
 
-impl Guard {
+impl Authorizer {
     /// What is configured; `None` if everybody may send everything.
-    pub(crate) fn of(broker: &State) -> Option<Self> {
+    pub(crate) fn of(broker: &BrokerState) -> Option<Self> {
         let settings = &broker.node.settings.raw;
         match &broker.node.acl {
             Some(acl) => Some(Self::Plain(Arc::clone(acl))),
@@ -56,7 +58,7 @@ impl Guard {
     }
 
     /// The numbers of refused requests.
-    pub(crate) fn refusals(&self) -> &Refusals {
+    pub(crate) fn denials(&self) -> &DenialCounters {
         match self {
             Self::Plain(acl) => &acl.refusals,
             Self::Users(users, _) => &users.refusals,
@@ -72,36 +74,36 @@ impl Guard {
     }
 
     /// Decides about a request. The closures are called only if the decision depends on them.
-    fn decide<'a>(
+    fn authorize<'a>(
         &self,
         request: i32,
         from: IpAddr,
         user: Option<&str>,
-        is_signed: impl FnOnce(&Secret) -> bool,
-        wanted: impl FnOnce() -> Wanted<'a>,
-    ) -> Result<(), Denied> {
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+        wanted: impl FnOnce() -> AccessRequest<'a>,
+    ) -> Result<(), AccessDenied> {
         match self {
-            Self::Plain(acl) => acl.accounts().decide(from, user, is_signed, wanted),
-            Self::Users(users, _) => users.decide(request, from, user, is_signed, wanted),
+            Self::Plain(acl) => acl.accounts().authorize(from, user, is_signed, wanted),
+            Self::Users(users, _) => users.authorize(request, from, user, is_signed, wanted),
         }
     }
 }
 
 /// Where a request names topics and groups.
 #[derive(Clone, Copy)]
-enum Names {
+enum ResourceLocation {
     Fields,
     /// In its body.
-    Body(fn(&Needs, &[u8]) -> Named),
+    Body(fn(&RequiredPermission, &[u8]) -> BodyResources),
 }
 
 /// What a request does with the topics and groups that it names.
 #[derive(Clone, Copy)]
-pub(super) struct Needs {
-    topic: Actions,
-    group: Actions,
-    cluster: Actions,
-    names: Names,
+pub(super) struct RequiredPermission {
+    topic: ActionSet,
+    group: ActionSet,
+    cluster: ActionSet,
+    names: ResourceLocation,
     /// It need not name any.
     optional: bool,
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
@@ -114,13 +116,13 @@ pub(super) struct Needs {
     between_brokers: bool,
 }
 
-impl Needs {
+impl RequiredPermission {
     /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an account may.
     pub(super) const SUPER_USER: Self = Self {
-        topic: Actions::NONE,
-        group: Actions::NONE,
-        cluster: Actions::NONE,
-        names: Names::Fields,
+        topic: ActionSet::NONE,
+        group: ActionSet::NONE,
+        cluster: ActionSet::NONE,
+        names: ResourceLocation::Fields,
         optional: false,
         administers: false,
         everybody: false,
@@ -142,7 +144,7 @@ impl Needs {
     };
 
     /// On each topic that it names, one of these.
-    pub(super) const fn topic(actions: Actions) -> Self {
+    pub(super) const fn topic(actions: ActionSet) -> Self {
         Self {
             topic: actions,
             ..Self::SUPER_USER
@@ -150,7 +152,7 @@ impl Needs {
     }
 
     /// On each consumer group that it names, one of these.
-    pub(super) const fn group(actions: Actions) -> Self {
+    pub(super) const fn group(actions: ActionSet) -> Self {
         Self {
             group: actions,
             ..Self::SUPER_USER
@@ -158,7 +160,7 @@ impl Needs {
     }
 
     /// The same for topics and groups.
-    pub(super) const fn both(actions: Actions) -> Self {
+    pub(super) const fn both(actions: ActionSet) -> Self {
         Self {
             group: actions,
             ..Self::topic(actions)
@@ -166,7 +168,7 @@ impl Needs {
     }
 
     /// One of these on the cluster.
-    pub(super) const fn cluster(actions: Actions) -> Self {
+    pub(super) const fn cluster(actions: ActionSet) -> Self {
         Self {
             cluster: actions,
             ..Self::SUPER_USER
@@ -182,15 +184,18 @@ impl Needs {
     }
 
     /// The names are in the body.
-    pub(super) const fn in_body(self, read: fn(&Needs, &[u8]) -> Named) -> Self {
+    pub(super) const fn in_body(
+        self,
+        read: fn(&RequiredPermission, &[u8]) -> BodyResources,
+    ) -> Self {
         Self {
-            names: Names::Body(read),
+            names: ResourceLocation::Body(read),
             ..self
         }
     }
 
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
-    pub(super) const fn administered(self) -> Self {
+    pub(super) const fn admin_only(self) -> Self {
         Self {
             administers: true,
             ..self
@@ -207,39 +212,42 @@ impl Needs {
 
     /// Whether the request changes something other than messages and the state of consumers.
     fn is_administrative(&self) -> bool {
-        let messages = Actions::PUB.or(Actions::SUB);
-        let changes = Actions::CREATE.or(Actions::UPDATE).or(Actions::DELETE);
+        let messages = ActionSet::PUB.or(ActionSet::SUB);
+        let changes = ActionSet::CREATE
+            .or(ActionSet::UPDATE)
+            .or(ActionSet::DELETE);
         let all = self.topic.or(self.group).or(self.cluster);
-        self.administers && !self.between_brokers || !all.meets(messages) && all.meets(changes)
+        self.administers && !self.between_brokers
+            || !all.intersects(messages) && all.intersects(changes)
     }
 
     /// What this request needs. `is_group` tells whether a consumer group exists.
-    fn wanted<'a>(
+    fn access_request<'a>(
         &self,
-        guard: &'a Guard,
+        guard: &'a Authorizer,
         is_group: &dyn Fn(&str) -> bool,
         header: &HeaderView<'a>,
         body: &[u8],
-    ) -> Wanted<'a> {
-        let Guard::Users(_, cluster) = guard else {
+    ) -> AccessRequest<'a> {
+        let Authorizer::Users(_, cluster) = guard else {
             return match self.only_users {
-                true => Wanted::default(),
+                true => AccessRequest::default(),
                 false => self.named(header, body),
             };
         };
         let mut wanted = self.named(header, body);
         for resource in &mut wanted.resources {
             // One request creates groups and changes them.
-            if resource.kind == Kind::Group
-                && resource.actions == Actions::CREATE
+            if resource.kind == ResourceType::Group
+                && resource.actions == ActionSet::CREATE
                 && is_group(&resource.name)
             {
-                resource.actions = Actions::UPDATE;
+                resource.actions = ActionSet::UPDATE;
             }
         }
         if !self.cluster.is_empty() {
-            wanted.resources.push(Resource {
-                kind: Kind::Cluster,
+            wanted.resources.push(AclResource {
+                kind: ResourceType::Cluster,
                 name: Cow::Borrowed(cluster),
                 actions: self.cluster,
             });
@@ -250,15 +258,15 @@ impl Needs {
     }
 
     /// What this request needs on the topics and groups that it names.
-    fn named<'a>(&self, header: &HeaderView<'a>, body: &[u8]) -> Wanted<'a> {
-        let mut wanted = Wanted {
+    fn named<'a>(&self, header: &HeaderView<'a>, body: &[u8]) -> AccessRequest<'a> {
+        let mut wanted = AccessRequest {
             administers: self.administers,
-            ..Wanted::default()
+            ..AccessRequest::default()
         };
         // Not seen in the resources: the retry topic of a group is named as a topic, but counts as the group.
         let (mut names_topic, mut names_group) = (false, false);
         match self.names {
-            Names::Fields => {
+            ResourceLocation::Fields => {
                 let is_of_group = |name: &[u8]| {
                     matches!(
                         name,
@@ -273,7 +281,7 @@ impl Needs {
                 for (name, value) in header.ext() {
                     let is_topic = match name.raw() {
                         b"topic" => true,
-                        b"b" => has_letters(header.code),
+                        b"b" => has_short_field_names(header.code),
                         _ => false,
                     };
                     if value.is_empty() {
@@ -284,21 +292,21 @@ impl Needs {
                         wanted.resources.push(found);
                     } else if is_of_group(name.raw()) && !self.group.is_empty() {
                         names_group = true;
-                        let found = resource(Kind::Group, value.to_cow(), self.group);
+                        let found = resource(ResourceType::Group, value.to_cow(), self.group);
                         wanted.resources.push(found);
                     }
                 }
             }
             // If the body cannot be read, the request will fail, and names nothing.
-            Names::Body(read) => {
+            ResourceLocation::Body(read) => {
                 let named = read(self, body).unwrap_or_default();
                 wanted.resources.extend(named);
             }
         }
-        if !self.optional && matches!(self.names, Names::Fields) {
+        if !self.optional && matches!(self.names, ResourceLocation::Fields) {
             for (kind, actions, is_named) in [
-                (Kind::Topic, self.topic, names_topic),
-                (Kind::Group, self.group, names_group),
+                (ResourceType::Topic, self.topic, names_topic),
+                (ResourceType::Group, self.group, names_group),
             ] {
                 if !actions.is_empty() && !is_named {
                     let unnamed = Cow::Borrowed(UNNAMED);
@@ -311,20 +319,20 @@ impl Needs {
 }
 
 /// A retry topic counts as its group, and who may consume may also send to it.
-fn resource(kind: Kind, name: Cow<'_, str>, actions: Actions) -> Resource<'_> {
+fn resource(kind: ResourceType, name: Cow<'_, str>, actions: ActionSet) -> AclResource<'_> {
     let group = name
         .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
         .map(str::to_owned);
     match group {
-        Some(group) => Resource {
-            kind: Kind::Group,
+        Some(group) => AclResource {
+            kind: ResourceType::Group,
             name: group.into(),
-            actions: match actions.meets(Actions::PUB) {
-                true => Actions::SUB,
+            actions: match actions.intersects(ActionSet::PUB) {
+                true => ActionSet::SUB,
                 false => actions,
             },
         },
-        None => Resource {
+        None => AclResource {
             kind,
             name,
             actions,
@@ -336,21 +344,21 @@ fn resource(kind: Kind, name: Cow<'_, str>, actions: Actions) -> Resource<'_> {
 /// `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
 fn of_topic<'a, 'b>(
     name: Cow<'a, str>,
-    actions: Actions,
+    actions: ActionSet,
     group: impl FnOnce() -> Option<Cow<'b, str>>,
-) -> Resource<'a> {
+) -> AclResource<'a> {
     if let Some(rest) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
         && let Some(group) = group()
         && let Some(topic) = rest.strip_prefix(&*group)
         && let Some(topic) = topic.strip_prefix(['_', '+'])
     {
-        return resource(Kind::Topic, Cow::Owned(topic.to_owned()), actions);
+        return resource(ResourceType::Topic, Cow::Owned(topic.to_owned()), actions);
     }
-    resource(Kind::Topic, name, actions)
+    resource(ResourceType::Topic, name, actions)
 }
 
 /// Whether requests with this code name their fields by letters.
-fn has_letters(request: i32) -> bool {
+fn has_short_field_names(request: i32) -> bool {
     matches!(
         request,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
@@ -358,17 +366,17 @@ fn has_letters(request: i32) -> bool {
 }
 
 /// Topics and groups in a body.
-pub(super) type Named = Result<Vec<Resource<'static>>, json::Error>;
+pub(super) type BodyResources = Result<Vec<AclResource<'static>>, json::JsonError>;
 
-fn topic(needs: &Needs, name: String) -> Resource<'static> {
-    resource(Kind::Topic, name.into(), needs.topic)
+fn topic(needs: &RequiredPermission, name: String) -> AclResource<'static> {
+    resource(ResourceType::Topic, name.into(), needs.topic)
 }
 
-fn group(needs: &Needs, name: String) -> Resource<'static> {
-    resource(Kind::Group, name.into(), needs.group)
+fn group(needs: &RequiredPermission, name: String) -> AclResource<'static> {
+    resource(ResourceType::Group, name.into(), needs.group)
 }
 
-pub(super) fn of_heartbeat(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_heartbeat(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let heartbeat: HeartbeatData = json::from_slice(body)?;
     let mut all = Vec::new();
     for consumer in heartbeat.consumer_data_set {
@@ -379,7 +387,7 @@ pub(super) fn of_heartbeat(needs: &Needs, body: &[u8]) -> Named {
     Ok(all)
 }
 
-pub(super) fn of_lock(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let lock: LockBatchRequestBody = json::from_slice(body)?;
     let queues = lock.mq_set.into_iter();
     let mut all: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
@@ -387,7 +395,7 @@ pub(super) fn of_lock(needs: &Needs, body: &[u8]) -> Named {
     Ok(all)
 }
 
-pub(super) fn of_batch_ack(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_batch_ack(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let body: BatchAckMessageRequestBody = json::from_slice(body)?;
     let acks = body.acks.into_iter();
     Ok(acks
@@ -399,7 +407,7 @@ pub(super) fn of_batch_ack(needs: &Needs, body: &[u8]) -> Named {
         .collect())
 }
 
-pub(super) fn of_topics(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let list: CreateTopicListRequestBody = json::from_slice(body)?;
     let configs = list.topic_config_list.into_iter();
     Ok(configs
@@ -407,12 +415,12 @@ pub(super) fn of_topics(needs: &Needs, body: &[u8]) -> Named {
         .collect())
 }
 
-pub(super) fn of_group(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let config: SubscriptionGroupConfig = json::from_slice(body)?;
     Ok(vec![group(needs, config.group_name)])
 }
 
-pub(super) fn of_groups(needs: &Needs, body: &[u8]) -> Named {
+pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResources {
     let list: SubscriptionGroupList = json::from_slice(body)?;
     let configs = list.group_config_list.into_iter();
     Ok(configs
@@ -423,13 +431,13 @@ pub(super) fn of_groups(needs: &Needs, body: &[u8]) -> Named {
 /// The last send that was permitted on a connection. The next one to the same topic needs no other look at the
 /// permissions, but its signature is checked like every other.
 #[derive(Default)]
-pub(super) struct Permitted {
+pub(super) struct CachedSendPermission {
     accounts: u64,
     user: String,
     topic: Vec<u8>,
 }
 
-impl Permitted {
+impl CachedSendPermission {
     /// Whether this is the same user and topic, and the accounts have not changed.
     fn repeats(&self, accounts: u64, user: &str, topic: &[u8]) -> bool {
         self.accounts == accounts && self.topic == topic && self.user == user
@@ -439,16 +447,16 @@ impl Permitted {
 /// Decides whether a request may be served. `is_within`: it comes from this process, which has checked the signature of
 /// another request.
 pub(super) fn check(
-    guard: &Guard,
+    guard: &Authorizer,
     connection: &Connection,
-    permitted: &mut Permitted,
-    request: &Request<'_>,
+    permitted: &mut CachedSendPermission,
+    request: &RequestView<'_>,
     is_within: bool,
     is_group: &dyn Fn(&str) -> bool,
-) -> Result<(), Refused> {
+) -> Result<(), RequestError> {
     let request_code = request.header.code;
     let needs = routes::needs(request_code);
-    let mut signed = Signed::read(&request.header, request.body);
+    let mut signed = SignedRequest::read(&request.header, request.body);
     let user = signed.access_key();
     let user = user.as_deref();
     let version = guard.generation();
@@ -460,21 +468,21 @@ pub(super) fn check(
     let topic = topic.map(|topic| topic.raw());
     let is_known =
         topic.is_some_and(|topic| permitted.repeats(version, user.unwrap_or_default(), topic));
-    let decided = guard.decide(
+    let decided = guard.authorize(
         request_code,
         connection.peer().ip(),
         user,
-        |secret| is_within || signed.is_by(secret),
+        |secret| is_within || signed.is_signed_by(secret),
         || match is_known {
-            true => Wanted::default(),
-            false => needs.wanted(guard, is_group, &request.header, request.body),
+            true => AccessRequest::default(),
+            false => needs.access_request(guard, is_group, &request.header, request.body),
         },
     );
     if !is_known
         && decided.is_ok()
         && let (Some(user), Some(topic)) = (user, topic)
     {
-        *permitted = Permitted {
+        *permitted = CachedSendPermission {
             accounts: version,
             user: user.to_owned(),
             topic: topic.to_vec(),
@@ -494,33 +502,33 @@ pub(super) fn check(
         audit(connection.peer(), user, what, &named, &decided);
     }
     let refused = match guard {
-        Guard::Plain(_) if !is_within => response_code::SYSTEM_ERROR,
+        Authorizer::Plain(_) if !is_within => response_code::SYSTEM_ERROR,
         _ => response_code::NO_PERMISSION,
     };
     decided.map_err(|denied| {
-        guard.refusals().count(&denied);
-        Refused::new(refused, denied.to_string())
+        guard.denials().count(&denied);
+        RequestError::new(refused, denied.to_string())
     })
 }
 
 /// Checks who sends a request that is not a remoting one. What the user may do is checked afterwards, with the remoting
 /// requests that are made of it.
 pub(crate) fn refuse_unsigned(
-    guard: &Guard,
+    guard: &Authorizer,
     from: SocketAddr,
     user: &str,
-    is_signed: impl FnOnce(&Secret) -> bool,
-) -> Result<(), Denied> {
-    let decided = guard.decide(0, from.ip(), Some(user), is_signed, Wanted::default);
+    is_signed: impl FnOnce(&SigningKey) -> bool,
+) -> Result<(), AccessDenied> {
+    let decided = guard.authorize(0, from.ip(), Some(user), is_signed, AccessRequest::default);
     if let Err(denied) = &decided {
-        guard.refusals().count(denied);
+        guard.denials().count(denied);
         audit(from, Some(user), ("gRPC", 0), "", &decided);
     }
     decided
 }
 
 /// Limits the lines about refusals.
-struct Lines {
+struct DenialLogThrottle {
     second: Instant,
     written: u32,
     left_out: u64,
@@ -532,9 +540,9 @@ pub(super) fn audit(
     user: Option<&str>,
     (what, request): (&str, i32),
     named: &str,
-    decided: &Result<(), Denied>,
+    decided: &Result<(), AccessDenied>,
 ) {
-    static LINES: Mutex<Option<Lines>> = Mutex::new(None);
+    static LINES: Mutex<Option<DenialLogThrottle>> = Mutex::new(None);
     let user = user.unwrap_or("-");
     let Err(denied) = decided else {
         return tracing::info!(user, %from, what, code = request, on = named, "audit: allowed");
@@ -542,7 +550,7 @@ pub(super) fn audit(
     let now = Instant::now();
     let left_out = {
         let mut lines = LINES.lock();
-        let lines = lines.get_or_insert(Lines {
+        let lines = lines.get_or_insert(DenialLogThrottle {
             second: now,
             written: 0,
             left_out: 0,
@@ -573,7 +581,7 @@ pub(crate) async fn watch_accounts(acl: Arc<PlainAcl>, stop: CancellationToken) 
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let reading = Arc::clone(&acl);
         match tokio::task::spawn_blocking(move || reading.refresh()).await {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, body, ok};
-use crate::State;
-use crate::access::plain::{Edit, PlainAccessConfig, PlainAcl};
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok};
+use crate::BrokerState;
+use crate::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
 
 /// Response codes of 4.9 for failed changes. 5.x uses the same numbers for other things.
 const UPDATE_FAILED: i32 = 209;
@@ -15,19 +15,22 @@ const DELETE_FAILED: i32 = 210;
 const WHITE_LIST_FAILED: i32 = 211;
 
 /// The accounts, or a refusal with this code.
-fn acl(broker: &State, failed: i32) -> Result<&Arc<PlainAcl>, Refused> {
-    let none = || Refused::new(failed, "this broker has no accounts: aclEnable is false");
+fn acl(broker: &BrokerState, failed: i32) -> Result<&Arc<PlainAcl>, RequestError> {
+    let none = || RequestError::new(failed, "this broker has no accounts: aclEnable is false");
     broker.node.acl.as_ref().ok_or_else(none)
 }
 
-fn edit(broker: &State, edit: Edit, failed: i32, what: &str) -> Answer {
+fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> HandlerResult {
     let done = acl(broker, failed)?.edit(edit, broker.node.clock.now_ms());
-    done.map_err(|reason| Refused::new(failed, format!("{what} failed: {reason}")))?;
+    done.map_err(|reason| RequestError::new(failed, format!("{what} failed: {reason}")))?;
     ok()
 }
 
 /// UPDATE_AND_CREATE_ACL_CONFIG (50). Tools since 4.9.5 send the account in the body, older ones in fields.
-pub(super) fn update_account(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn update_account(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let list = |name: &str| {
         let text = request.ext(name).filter(|text| !text.is_empty())?;
         Some(text.split(',').map(str::to_owned).collect())
@@ -47,24 +50,30 @@ pub(super) fn update_account(broker: &Arc<State>, request: &RemotingCommand) -> 
         },
     };
     let what = format!("the update of the account {}", account.access_key);
-    edit(broker, Edit::Account(account), UPDATE_FAILED, &what)
+    edit(broker, PlainAclEdit::Account(account), UPDATE_FAILED, &what)
 }
 
 /// DELETE_ACL_CONFIG (51).
-pub(super) fn delete_account(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn delete_account(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let key = request.text("accessKey")?.to_owned();
     let what = format!("the deletion of the account {key}");
-    edit(broker, Edit::Delete(key), DELETE_FAILED, &what)
+    edit(broker, PlainAclEdit::Delete(key), DELETE_FAILED, &what)
 }
 
 /// UPDATE_GLOBAL_WHITE_ADDRS_CONFIG (53).
-pub(super) fn update_white_list(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn update_white_list(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let list = request.text_or_blank("globalWhiteAddrs").split(',');
     let list = list.map(str::trim).filter(|address| !address.is_empty());
     let file = request
         .ext("aclFileFullPath")
         .filter(|path| !path.is_empty());
-    let white = Edit::White(list.map(str::to_owned).collect(), file.map(Into::into));
+    let white = PlainAclEdit::White(list.map(str::to_owned).collect(), file.map(Into::into));
     edit(
         broker,
         white,
@@ -74,7 +83,7 @@ pub(super) fn update_white_list(broker: &Arc<State>, request: &RemotingCommand) 
 }
 
 /// GET_BROKER_CLUSTER_ACL_INFO (52): the version of each file.
-pub(super) fn get_versions(broker: &Arc<State>, _: &RemotingCommand) -> Answer {
+pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> HandlerResult {
     let versions = acl(broker, response_code::SYSTEM_ERROR)?.versions();
     // The main file comes last.
     let main = versions.last().map(|(_, version)| *version);

@@ -9,15 +9,18 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Refused, body, invalid, ok, ok_json, ok_text};
-use crate::State;
+use super::handler::{HandlerResult, RequestError, body, invalid, ok, ok_json, ok_text};
+use crate::BrokerState;
 use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 
 const POP: &str = "POP";
 const PULL: &str = "PULL";
 
 /// QUERY_ASSIGNMENT (400). An answer without a list tells the consumer to keep what it has.
-pub(super) async fn query_assignment(broker: Arc<State>, request: RemotingCommand) -> Answer {
+pub(super) async fn query_assignment(
+    broker: Arc<BrokerState>,
+    request: RemotingCommand,
+) -> HandlerResult {
     let asked: QueryAssignmentRequestBody = body(&request)?;
     let config = broker.node.config();
     let mode = mode(&broker, &asked.topic, &asked.consumer_group);
@@ -33,7 +36,7 @@ pub(super) async fn query_assignment(broker: Arc<State>, request: RemotingComman
         let members = members.map(|members| members.client_ids());
         members.and_then(|members| {
             let members: Vec<&str> = members.iter().map(|id| &**id).collect();
-            let strategy = Strategy::of(&asked.strategy_name)?;
+            let strategy = AllocateStrategy::of(&asked.strategy_name)?;
             let share = match &*mode.mode {
                 POP => Some(mode.pop_share_queue_num),
                 _ => None,
@@ -55,7 +58,11 @@ pub(super) async fn query_assignment(broker: Arc<State>, request: RemotingComman
 }
 
 /// How a group consumes a topic. Retries of pulls are always pulled.
-pub(crate) fn mode(broker: &State, topic: &str, group: &str) -> SetMessageRequestModeRequestBody {
+pub(crate) fn mode(
+    broker: &BrokerState,
+    topic: &str,
+    group: &str,
+) -> SetMessageRequestModeRequestBody {
     let config = broker.node.config();
     let by_default = || SetMessageRequestModeRequestBody {
         consumer_group: group.to_owned(),
@@ -75,8 +82,8 @@ pub(crate) fn mode(broker: &State, topic: &str, group: &str) -> SetMessageReques
 }
 
 /// All queues from which consumers may read, in order. Without name servers, those of this broker.
-async fn queues(broker: &State, topic: &str) -> Option<Vec<MessageQueue>> {
-    if let Some(route) = broker.routes.of(topic).await {
+async fn queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
+    if let Some(route) = broker.routes.topic_route(topic).await {
         return Some(readable(&route, topic));
     }
     let known = broker.metadata.topics.get(topic)?;
@@ -100,12 +107,12 @@ fn readable(route: &TopicRouteData, topic: &str) -> Vec<MessageQueue> {
 
 /// How queues are divided. Upstream's broker knows the same two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Strategy {
+enum AllocateStrategy {
     Average,
     Circle,
 }
 
-impl Strategy {
+impl AllocateStrategy {
     fn of(name: &str) -> Option<Self> {
         match name {
             "AVG" => Some(Self::Average),
@@ -115,7 +122,7 @@ impl Strategy {
     }
 
     /// The queues of the member at this place.
-    fn divide(self, queues: &[MessageQueue], members: usize, at: usize) -> Vec<MessageQueue> {
+    fn allocate(self, queues: &[MessageQueue], members: usize, at: usize) -> Vec<MessageQueue> {
         match self {
             Self::Circle => queues.iter().skip(at).step_by(members).cloned().collect(),
             Self::Average => {
@@ -131,7 +138,7 @@ impl Strategy {
 /// The queues of a consumer (upstream `QueryAssignmentProcessor`). `share` is set for pops: consumers that pop can share queues,
 /// so each may also have those of the next members.
 fn assign(
-    strategy: Strategy,
+    strategy: AllocateStrategy,
     queues: &[MessageQueue],
     members: &[&str],
     client_id: &str,
@@ -152,24 +159,27 @@ fn assign(
         return one.into_iter().collect();
     }
     (at..=at + shares.unwrap_or(0))
-        .flat_map(|at| strategy.divide(queues, members.len(), at % members.len()))
+        .flat_map(|at| strategy.allocate(queues, members.len(), at % members.len()))
         .collect()
 }
 
 /// SET_MESSAGE_REQUEST_MODE (401).
-pub(crate) fn set_message_request_mode(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn set_message_request_mode(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let mode: SetMessageRequestModeRequestBody = body(request)?;
     if mode.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_PERMISSION,
             "retry topic is not allowed to set mode",
         ));
     }
     if broker.metadata.topics.get(&mode.topic).is_none() {
-        return Err(Refused::topic_absent(&mode.topic));
+        return Err(RequestError::topic_absent(&mode.topic));
     }
     if broker.metadata.groups.find(&mode.consumer_group).is_none() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             "subscription group does not exist",
         ));
@@ -202,17 +212,23 @@ mod tests {
             assigned.iter().map(|q| q.queue_id).collect::<Vec<_>>()
         };
         let three = ["a", "b", "c"];
-        assert_eq!(of(Strategy::Average, &three, "a", None), [0, 1, 2]);
-        assert_eq!(of(Strategy::Average, &three, "c", None), [6, 7]);
-        assert_eq!(of(Strategy::Circle, &three, "b", None), [1, 4, 7]);
-        assert!(of(Strategy::Average, &three, "d", None).is_empty());
+        assert_eq!(of(AllocateStrategy::Average, &three, "a", None), [0, 1, 2]);
+        assert_eq!(of(AllocateStrategy::Average, &three, "c", None), [6, 7]);
+        assert_eq!(of(AllocateStrategy::Circle, &three, "b", None), [1, 4, 7]);
+        assert!(of(AllocateStrategy::Average, &three, "d", None).is_empty());
         // Who pops gets a queue that stands for all of its broker.
         for share in [-1, 0, 2, 9] {
-            assert_eq!(of(Strategy::Average, &three, "a", Some(share)), [-1]);
+            assert_eq!(
+                of(AllocateStrategy::Average, &three, "a", Some(share)),
+                [-1]
+            );
         }
-        assert_eq!(of(Strategy::Average, &three, "c", Some(1)), [0, 1, 2, 6, 7]);
+        assert_eq!(
+            of(AllocateStrategy::Average, &three, "c", Some(1)),
+            [0, 1, 2, 6, 7]
+        );
         let many: Vec<String> = (10..22).map(|n| n.to_string()).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        assert_eq!(of(Strategy::Average, &many, "19", Some(1)), [1]);
+        assert_eq!(of(AllocateStrategy::Average, &many, "19", Some(1)), [1]);
     }
 }

@@ -7,20 +7,20 @@ use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::{RemotingCommand, request_code};
 use remoting::connection::Connection;
 
-use super::answer::{Answer, Fields, body, ok};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, body, ok};
+use crate::BrokerState;
 use crate::client::ClientChannelInfo;
 use crate::messaging::subscription;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 
 /// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is registered after the close.
 /// The ext fields of 5.x's second version are left out of the answer, which switches it off.
 pub(crate) fn heartbeat(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let heartbeat: HeartbeatData = body(request)?;
     let info = ClientChannelInfo {
         connection: connection.id(),
@@ -43,7 +43,7 @@ pub(crate) fn heartbeat(
     ok()
 }
 
-fn register_consumer(broker: &Arc<State>, data: &ConsumerData, info: ClientChannelInfo) {
+fn register_consumer(broker: &Arc<BrokerState>, data: &ConsumerData, info: ClientChannelInfo) {
     let config = broker.node.config();
     let Some(group) = broker
         .metadata
@@ -58,9 +58,11 @@ fn register_consumer(broker: &Arc<State>, data: &ConsumerData, info: ClientChann
     };
     // A slave copies its topics from the master, and the master gets this heartbeat too.
     let copies = match broker.node.role.role() {
-        Role::Master => false,
-        Role::Slave if !broker.metadata.agreement.is_shared() => broker.copies.master_answers(),
-        Role::Slave | Role::Undecided => broker.metadata.agreement.is_shared(),
+        ReplicaRole::Master => false,
+        ReplicaRole::Slave if !broker.metadata.agreement.is_shared() => {
+            broker.copies.is_master_reachable()
+        }
+        ReplicaRole::Slave | ReplicaRole::Undecided => broker.metadata.agreement.is_shared(),
     };
     if group.retry_queue_nums > 0 && !copies {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", data.group_name);
@@ -82,10 +84,10 @@ fn register_consumer(broker: &Arc<State>, data: &ConsumerData, info: ClientChann
 
 /// UNREGISTER_CLIENT (35). It may name a producer group, a consumer group, or both.
 pub(crate) fn unregister_client(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let producer_group = request.text_or_blank("producerGroup");
     if !producer_group.is_empty() {
         broker
@@ -113,7 +115,10 @@ pub(crate) fn unregister_client(
 }
 
 /// CHECK_CLIENT_CONFIG (46): a consumer asks whether its filter will work.
-pub(crate) fn check_client_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn check_client_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     if request.body.is_empty() {
         return ok();
     }
@@ -125,7 +130,7 @@ pub(crate) fn check_client_config(broker: &Arc<State>, request: &RemotingCommand
 }
 
 /// Removes the clients of a closed connection.
-pub(crate) fn connection_closed(broker: &Arc<State>, connection: u64) {
+pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     broker.clients.connections.remove(connection);
     broker.clients.producers.connection_closed(connection);
     for group in broker.clients.consumers.connection_closed(connection) {
@@ -136,7 +141,7 @@ pub(crate) fn connection_closed(broker: &Arc<State>, connection: u64) {
 }
 
 /// Removes clients that sent no heartbeat for `channelExpiredTimeout` and closes their connections. Called every 10 s.
-pub(crate) fn expire_clients(broker: &Arc<State>) {
+pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let now = broker.node.clock.monotonic();
     let timeout = u64::try_from(broker.node.config().channel_expired_timeout).unwrap_or(0);
     let oldest = now.saturating_sub(Duration::from_millis(timeout));
@@ -154,10 +159,10 @@ pub(crate) fn expire_clients(broker: &Arc<State>) {
             connection.close();
         }
     }
-    broker.clients.locks.sweep(now);
+    broker.clients.locks.remove_expired(now);
 }
 
-fn notifies(broker: &State, group: &str) -> bool {
+fn notifies(broker: &BrokerState, group: &str) -> bool {
     broker
         .metadata
         .groups
@@ -167,7 +172,7 @@ fn notifies(broker: &State, group: &str) -> bool {
 
 /// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member, including the new one. Members of a broadcasting group are
 /// not notified, because they do not share queues (as in 5.x).
-fn notify_members(broker: &State, group: &str) {
+fn notify_members(broker: &BrokerState, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;
     }
@@ -201,12 +206,12 @@ mod tests {
 
     const FIVE_MINUTES: i64 = 300_000;
 
-    struct SetClock {
+    struct FakeClock {
         wall: AtomicI64,
         monotonic: AtomicI64,
     }
 
-    impl Clock for SetClock {
+    impl Clock for FakeClock {
         fn now_ms(&self) -> i64 {
             self.wall.load(Ordering::SeqCst)
         }
@@ -218,7 +223,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn clients_and_locks_expire_with_time_and_not_with_the_clock() {
         let folder = tempfile::tempdir().unwrap();
-        let clock = Arc::new(SetClock {
+        let clock = Arc::new(FakeClock {
             wall: AtomicI64::new(1_700_000_000_000),
             monotonic: AtomicI64::new(FIVE_MINUTES),
         });

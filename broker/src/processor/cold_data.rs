@@ -5,8 +5,8 @@ use std::sync::Arc;
 use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, ok, ok_text};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_text};
+use crate::BrokerState;
 use crate::messaging::pull::cold_read_limits;
 
 /// Values of `READ_AHEAD_MODE`, as of `madvise`.
@@ -14,14 +14,17 @@ const READ_AHEAD: i32 = 0;
 const NO_READ_AHEAD: i32 = 1;
 
 /// UPDATE_COLD_DATA_FLOW_CTR_CONFIG (2001): thresholds of single groups, as lines `group=bytes`.
-pub(crate) fn update_group_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn update_group_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let properties = Properties::parse(&request.body)
-        .map_err(|error| Refused::system_error(format!("string2Properties error: {error}")))?;
+        .map_err(|error| RequestError::system_error(format!("string2Properties error: {error}")))?;
     let mut thresholds = Vec::new();
     for property in properties.iter() {
         let bytes = property.value.trim().parse::<i64>();
         let bytes = bytes.ok().filter(|bytes| *bytes >= 0).ok_or_else(|| {
-            Refused::system_error(format!(
+            RequestError::system_error(format!(
                 "{}={}: expected the bytes that this group may read in 5 s",
                 property.key, property.value
             ))
@@ -30,7 +33,7 @@ pub(crate) fn update_group_config(broker: &Arc<State>, request: &RemotingCommand
     }
     for (group, bytes) in thresholds {
         if !broker.cold_reads.set_threshold(group, bytes) {
-            return Err(Refused::system_error(
+            return Err(RequestError::system_error(
                 "too many groups have a threshold of their own: remove some (2002)",
             ));
         }
@@ -39,14 +42,17 @@ pub(crate) fn update_group_config(broker: &Arc<State>, request: &RemotingCommand
 }
 
 /// REMOVE_COLD_DATA_FLOW_CTR_CONFIG (2002): the body is the name of a group.
-pub(crate) fn remove_group_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn remove_group_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group = String::from_utf8_lossy(&request.body);
     broker.cold_reads.remove_threshold(group.trim());
     ok()
 }
 
 /// GET_COLD_DATA_FLOW_CTR_INFO (2003).
-pub(crate) fn get_info(broker: &Arc<State>, _request: &RemotingCommand) -> Answer {
+pub(crate) fn get_info(broker: &Arc<BrokerState>, _request: &RemotingCommand) -> HandlerResult {
     let limits = cold_read_limits(&broker.node.config());
     ok_text(
         broker
@@ -56,10 +62,10 @@ pub(crate) fn get_info(broker: &Arc<State>, _request: &RemotingCommand) -> Answe
 }
 
 /// SET_COMMITLOG_READ_MODE (2004): whether the system reads ahead in log files.
-pub(crate) fn set_read_mode(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn set_read_mode(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let mode: i32 = request.number("READ_AHEAD_MODE")?;
     if mode != READ_AHEAD && mode != NO_READ_AHEAD {
-        return Err(Refused::system_error(
+        return Err(RequestError::system_error(
             "set commitlog readahead mode param value error",
         ));
     }

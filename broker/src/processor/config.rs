@@ -5,9 +5,9 @@ use std::sync::Arc;
 use ::config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Refused};
-use crate::State;
-use crate::config::{self, Applied, BrokerConfig, Change, Source, find_key};
+use super::handler::{HandlerResult, RequestError};
+use crate::BrokerState;
+use crate::config::{self, BrokerConfig, ConfigSource, KeyMutability, SetKeyOutcome, find_key};
 
 /// Keys that no request may change, in addition to those of `configBlackList`.
 const CONFIG_BLACK_LIST: &[&str] = &[
@@ -21,11 +21,14 @@ const CONFIG_BLACK_LIST: &[&str] = &[
 ];
 
 /// `mqadmin exportConfigs` of 4.9 fails without it.
-const NO_KEYS_OF_OURS: &[(&str, &str)] = &[("filterServerNums", "0")];
+const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 
 /// GET_BROKER_CONFIG (26). Beside upstream's `version` the answer carries `configHash`, the hash of the file that the
 /// process started with: a file that changed since then is seen by comparing the two.
-pub(crate) fn get_broker_config(broker: &Arc<State>, _request: &RemotingCommand) -> Answer {
+pub(crate) fn get_broker_config(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
     let hash = &broker.node.settings.config_hash;
     let version = serde_json::to_string(&broker.node.config_version()).unwrap_or_default();
     let config = broker
@@ -35,7 +38,7 @@ pub(crate) fn get_broker_config(broker: &Arc<State>, _request: &RemotingCommand)
     let mut text = config.to_properties();
     for (key, value) in [("configHash", hash.as_str())]
         .iter()
-        .chain(NO_KEYS_OF_OURS)
+        .chain(COMPATIBILITY_KEYS)
     {
         text += &format!("{key}={value}\n");
     }
@@ -49,11 +52,14 @@ pub(crate) fn get_broker_config(broker: &Arc<State>, _request: &RemotingCommand)
 /// only written to the file and need a restart. The function writes a file, so it may block.
 ///
 /// A successful answer can have a remark, for example that a key needs a restart or that the file could not be written.
-pub(crate) fn update_broker_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn update_broker_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let properties = Properties::parse(&request.body)
-        .map_err(|error| Refused::system_error(error.to_string()))?;
+        .map_err(|error| RequestError::system_error(error.to_string()))?;
     if properties.is_empty() {
-        return Err(Refused::system_error("string2Properties error"));
+        return Err(RequestError::system_error("string2Properties error"));
     }
     let black_list = &broker.node.settings.raw.config_black_list;
     let is_listed = |key: &str| {
@@ -61,7 +67,7 @@ pub(crate) fn update_broker_config(broker: &Arc<State>, request: &RemotingComman
         CONFIG_BLACK_LIST.contains(&key) || listed.any(|listed| listed == key)
     };
     if let Some(property) = properties.iter().find(|property| is_listed(&property.key)) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_PERMISSION,
             format!("Can not update config in black list. {}", property.key),
         ));
@@ -72,38 +78,41 @@ pub(crate) fn update_broker_config(broker: &Arc<State>, request: &RemotingComman
     let mut trial = (*broker.node.config()).clone();
     for property in properties.iter() {
         let applied = trial
-            .set(Source::Request, &property.key, &property.value)
-            .map_err(|error| Refused::system_error(error.to_string()))?;
+            .set(ConfigSource::Request, &property.key, &property.value)
+            .map_err(|error| RequestError::system_error(error.to_string()))?;
         match (applied, find_key(&property.key)) {
-            (Applied::Set(key), Some(found))
-                if found.change == Change::Dynamic && !outgrows_the_store(broker, &trial, key) =>
+            (SetKeyOutcome::Set(key), Some(found))
+                if found.change == KeyMutability::Dynamic
+                    && !outgrows_the_store(broker, &trial, key) =>
             {
                 dynamic.push((key, property.value.as_str()));
             }
-            (Applied::Set(key), _) => at_start.push((key, property.value.as_str())),
-            (Applied::NotApplicable, _) => {
+            (SetKeyOutcome::Set(key), _) => at_start.push((key, property.value.as_str())),
+            (SetKeyOutcome::NotApplicable, _) => {
                 remarks.push(format!("{} has no effect on this broker", property.key))
             }
-            (Applied::Unknown, _) => {
+            (SetKeyOutcome::Unknown, _) => {
                 remarks.push(format!("{} is not a key of this broker", property.key))
             }
         }
     }
     // Checks ranges and combinations of values. An error in a key that this request does not change is ignored.
-    if let Err(config::Error::Refused { key, value, reason }) = trial.validate()
+    if let Err(config::ConfigError::Refused { key, value, reason }) = trial.validate()
         && at_start
             .iter()
             .chain(&dynamic)
             .any(|(changed, _)| *changed == key)
     {
-        return Err(Refused::system_error(format!("{key}={value}: {reason}")));
+        return Err(RequestError::system_error(format!(
+            "{key}={value}: {reason}"
+        )));
     }
     let written = broker
         .node
         .write_config(at_start.iter().chain(&dynamic).copied());
     if let Err(reason) = &written {
         if let Some((key, _)) = at_start.first() {
-            return Err(Refused::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "{key} takes effect only after a restart, but the configuration file cannot be written: {reason}; nothing was changed"
             )));
         }
@@ -114,7 +123,7 @@ pub(crate) fn update_broker_config(broker: &Arc<State>, request: &RemotingComman
     broker.update_config(|config| {
         for (key, value) in &dynamic {
             // `trial` accepted the same value above, so this cannot fail.
-            let _ = config.set(Source::Request, key, value);
+            let _ = config.set(ConfigSource::Request, key, value);
         }
     });
     remarks.extend(
@@ -138,7 +147,7 @@ pub(crate) fn update_broker_config(broker: &Arc<State>, request: &RemotingComman
 
 /// Whether `key` raises the largest message size above its value at the start. The store's buffers have that size, so a
 /// larger value needs a restart; a smaller one does not.
-fn outgrows_the_store(broker: &State, config: &BrokerConfig, key: &str) -> bool {
+fn outgrows_the_store(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
     let at_start = &broker.node.settings.raw;
     key == "maxMessageSize" && config.max_message_size > at_start.max_message_size
 }

@@ -8,18 +8,18 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, ok_json};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok_json};
+use crate::BrokerState;
 use crate::client::ClientChannelInfo;
 
 /// GET_CONSUMER_CONNECTION_LIST (203).
 pub(crate) fn get_consumer_connection_list(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let name = request.text("consumerGroup")?;
     let Some(group) = broker.clients.consumers.group(name) else {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::CONSUMER_NOT_ONLINE,
             format!("the consumer group[{name}] not online"),
         ));
@@ -39,13 +39,13 @@ pub(crate) fn get_consumer_connection_list(
 
 /// GET_PRODUCER_CONNECTION_LIST (204).
 pub(crate) fn get_producer_connection_list(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let name = request.text("producerGroup")?;
     let members = broker.clients.producers.members(name);
     if members.is_empty() {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "the producer group[{name}] not exist"
         )));
     }
@@ -55,7 +55,10 @@ pub(crate) fn get_producer_connection_list(
 }
 
 /// GET_ALL_PRODUCER_INFO (328).
-pub(crate) fn get_all_producer_info(broker: &Arc<State>, _request: &RemotingCommand) -> Answer {
+pub(crate) fn get_all_producer_info(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
     let clock = &broker.node.clock;
     let (now_ms, now) = (clock.now_ms(), clock.monotonic());
     let info = |member: ClientChannelInfo| ProducerInfo {

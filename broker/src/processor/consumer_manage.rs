@@ -6,16 +6,19 @@ use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
 use protocol::{RemotingCommand, response_code};
-use store::Boundary;
+use store::BoundaryType;
 
-use super::answer::{Answer, Fields, Refused, body, ok, ok_json};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok, ok_json};
+use crate::BrokerState;
 use crate::messaging::leases;
-use crate::offset::Commit;
-use crate::role::Role;
+use crate::offset::OffsetCommitOutcome;
+use crate::role::ReplicaRole;
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
-pub(crate) fn get_consumer_list_by_group(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_consumer_list_by_group(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group = request.text("consumerGroup")?;
     let ids = broker
         .clients
@@ -24,7 +27,7 @@ pub(crate) fn get_consumer_list_by_group(broker: &Arc<State>, request: &Remoting
         .map(|members| members.client_ids())
         .unwrap_or_default();
     if ids.is_empty() {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "no consumer for this group, {group}"
         )));
     }
@@ -36,12 +39,12 @@ pub(crate) fn get_consumer_list_by_group(broker: &Arc<State>, request: &Remoting
 /// Refuses a request for offsets until a restarted master has asked its slaves for the offsets that were committed to
 /// them meanwhile. Otherwise a consumer that still has this broker's address would continue at an old offset. It
 /// retries instead.
-pub(super) fn knows_offsets(broker: &State) -> Result<(), Refused> {
+pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
     let undecided =
-        broker.node.role.role() == Role::Undecided && !broker.metadata.agreement.is_shared();
-    if undecided && !broker.node.may_be_followed() {
+        broker.node.role.role() == ReplicaRole::Undecided && !broker.metadata.agreement.is_shared();
+    if undecided && !broker.node.accepts_slaves() {
         let (code, remark) = broker.not_master();
-        return Err(Refused::new(code, remark));
+        return Err(RequestError::new(code, remark));
     }
     Ok(())
 }
@@ -54,7 +57,10 @@ pub(super) fn knows_offsets(broker: &State) -> Result<(), Refused> {
 /// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks for the maximum
 /// offset with a second request, and it misses messages that arrive between the two requests. An empty queue has only
 /// one possible offset, so this broker answers it directly.
-pub(crate) fn query_consumer_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_consumer_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     knows_offsets(broker)?;
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
@@ -85,15 +91,15 @@ pub(crate) fn query_consumer_offset(broker: &Arc<State>, request: &RemotingComma
     ))
 }
 
-fn not_found(remark: &str) -> Refused {
-    Refused::new(response_code::QUERY_NOT_FOUND, remark)
+fn not_found(remark: &str) -> RequestError {
+    RequestError::new(response_code::QUERY_NOT_FOUND, remark)
 }
 
-fn offset_answer(offset: i64) -> Answer {
+fn offset_answer(offset: i64) -> HandlerResult {
     Ok(RemotingCommand::response(response_code::SUCCESS).with_ext("offset", offset.to_string()))
 }
 
-fn queue_range(broker: &State, topic: &str, queue_id: i32) -> (i64, i64) {
+fn queue_range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
     broker
         .store
         .find_queue(topic, queue_id)
@@ -101,7 +107,10 @@ fn queue_range(broker: &State, topic: &str, queue_id: i32) -> (i64, i64) {
 }
 
 /// UPDATE_CONSUMER_OFFSET (15).
-pub(crate) fn update_consumer_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn update_consumer_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     knows_offsets(broker)?;
     let (group, topic, queue_id) = (
         request.text("consumerGroup")?,
@@ -110,13 +119,13 @@ pub(crate) fn update_consumer_offset(broker: &Arc<State>, request: &RemotingComm
     );
     let offset = request.number::<i64>("commitOffset")?;
     if broker.metadata.groups.find(group).is_none() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("Group {group} not exist!"),
         ));
     }
     if broker.metadata.topics.get(topic).is_none() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("Topic {topic} not exist!"),
         ));
@@ -126,7 +135,7 @@ pub(crate) fn update_consumer_offset(broker: &Arc<State>, request: &RemotingComm
         .offsets
         .commit(group, topic, queue_id, offset)
     {
-        Commit::Stored => {
+        OffsetCommitOutcome::Stored => {
             // A tool resets the offset of a group that pops. Members of a group report only their own progress.
             if broker.leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
@@ -135,16 +144,19 @@ pub(crate) fn update_consumer_offset(broker: &Arc<State>, request: &RemotingComm
             }
             ok()
         }
-        Commit::ResetPending => Ok(RemotingCommand::response(response_code::SUCCESS)
+        OffsetCommitOutcome::ResetPending => Ok(RemotingCommand::response(response_code::SUCCESS)
             .with_remark("Offset has been previously reset")),
     }
 }
 
 /// SEARCH_OFFSET_BY_TIMESTAMP (29). May read from disk.
-pub(crate) fn search_offset_by_timestamp(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn search_offset_by_timestamp(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let boundary = match request.text_or_blank("boundaryType") {
-        upper if upper.eq_ignore_ascii_case("upper") => Boundary::Upper,
-        _ => Boundary::Lower,
+        upper if upper.eq_ignore_ascii_case("upper") => BoundaryType::Upper,
+        _ => BoundaryType::Lower,
     };
     let (topic, queue_id, timestamp) = (
         request.text("topic")?,
@@ -159,7 +171,10 @@ pub(crate) fn search_offset_by_timestamp(broker: &Arc<State>, request: &Remoting
 }
 
 /// GET_MAX_OFFSET (30).
-pub(crate) fn get_max_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_max_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     offset_answer(
         broker
             .store
@@ -168,7 +183,10 @@ pub(crate) fn get_max_offset(broker: &Arc<State>, request: &RemotingCommand) -> 
 }
 
 /// GET_MIN_OFFSET (31).
-pub(crate) fn get_min_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_min_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     offset_answer(
         broker
             .store
@@ -177,7 +195,10 @@ pub(crate) fn get_min_offset(broker: &Arc<State>, request: &RemotingCommand) -> 
 }
 
 /// GET_EARLIEST_MSG_STORETIME (32). May read from disk.
-pub(crate) fn get_earliest_msg_storetime(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_earliest_msg_storetime(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let timestamp = broker
         .store
         .earliest_store_time(request.text("topic")?, request.number("queueId")?);
@@ -186,7 +207,7 @@ pub(crate) fn get_earliest_msg_storetime(broker: &Arc<State>, request: &Remoting
 }
 
 /// LOCK_BATCH_MQ (41).
-pub(crate) fn lock_batch_mq(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn lock_batch_mq(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let lock: LockBatchRequestBody = body(request)?;
     let locked = broker.clients.locks.try_lock_batch(
         &lock.consumer_group,
@@ -200,7 +221,10 @@ pub(crate) fn lock_batch_mq(broker: &Arc<State>, request: &RemotingCommand) -> A
 }
 
 /// UNLOCK_BATCH_MQ (42).
-pub(crate) fn unlock_batch_mq(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn unlock_batch_mq(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let unlock: LockBatchRequestBody = body(request)?;
     broker
         .clients

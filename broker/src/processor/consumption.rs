@@ -10,9 +10,9 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, ok, ok_json, ok_keyed};
-use crate::State;
-use crate::leases::{QueueId, Source};
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json, ok_keyed};
+use crate::BrokerState;
+use crate::leases::{PopQueueId, PopSource};
 use crate::topic::Topic;
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
@@ -21,7 +21,10 @@ const TOPIC_LIST_SEPARATOR: char = ';';
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 
 /// GET_CONSUME_STATS (208). Reads timestamps of messages, so it may block.
-pub(crate) fn get_consume_stats(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_consume_stats(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group = request.text("consumerGroup")?;
     let topics: BTreeSet<String> = match (
         request.text_or_blank("topic"),
@@ -52,7 +55,10 @@ pub(crate) fn get_consume_stats(broker: &Arc<State>, request: &RemotingCommand) 
 }
 
 /// GET_BROKER_CONSUME_STATS (317): the statistics of all groups. May block.
-pub(crate) fn get_broker_consume_stats(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_broker_consume_stats(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let only_ordered = request.flag("isOrder");
     let mut list = ConsumeStatsList {
         broker_addr: Some(broker.node.address().to_owned()),
@@ -90,7 +96,11 @@ pub(crate) fn get_broker_consume_stats(broker: &Arc<State>, request: &RemotingCo
 
 /// Returns the topic, or `None` if the group is online but not subscribed to it; its offsets for this topic are then
 /// obsolete.
-pub(super) fn subscribed_topic(broker: &State, group: &str, name: &str) -> Option<Arc<Topic>> {
+pub(super) fn subscribed_topic(
+    broker: &BrokerState,
+    group: &str,
+    name: &str,
+) -> Option<Arc<Topic>> {
     let topic = broker.metadata.topics.get(name)?;
     let is_leftover = broker
         .clients
@@ -101,7 +111,7 @@ pub(super) fn subscribed_topic(broker: &State, group: &str, name: &str) -> Optio
 }
 
 fn add_consume_stats(
-    broker: &State,
+    broker: &BrokerState,
     group: &str,
     topic: &Topic,
     queues: i32,
@@ -124,11 +134,11 @@ fn add_consume_stats(
             .max(consumer_offset);
         // Leases survive a restart, unlike the offset up to which consumers have read.
         let leased = leases.as_ref().and_then(|leases| {
-            let source = Source::Topic;
+            let source = PopSource::Topic;
             let queue = leases
                 .lock()?
                 .queues
-                .get(&QueueId {
+                .get(&PopQueueId {
                     source,
                     id: queue_id,
                 })?
@@ -160,7 +170,10 @@ fn add_consume_stats(
 
 /// QUERY_TOPIC_CONSUME_BY_WHO (300): the groups that are subscribed to the topic or have offsets for it. RocketMQ 5.3.3
 /// also lists the topic's own name; this broker does not.
-pub(crate) fn query_topic_consume_by_who(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_topic_consume_by_who(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let topic = request.text("topic")?;
     let mut groups = broker.clients.consumers.groups_of_topic(topic);
     groups.extend(broker.metadata.offsets.groups_of_topic(topic));
@@ -169,11 +182,14 @@ pub(crate) fn query_topic_consume_by_who(broker: &Arc<State>, request: &Remoting
 
 /// QUERY_CORRECTION_OFFSET (308): for each queue the smallest offset of all groups but `filterGroups`; 2⁶³ − 1 where `compareGroup`
 /// is behind that. Upstream's answer changes its own table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
-pub(crate) fn query_correction_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_correction_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let (topic, compared) = (request.text("topic")?, request.text("compareGroup")?);
     let except: Vec<&str> = request.text_or_blank("filterGroups").split(',').collect();
     let offsets = &broker.metadata.offsets;
-    let mut smallest = offsets.smallest(topic, &except);
+    let mut smallest = offsets.min_offsets(topic, &except);
     for (queue, offset) in offsets.offsets(compared, topic).unwrap_or_default() {
         if let Some(least) = smallest.get_mut(&queue).filter(|least| **least > offset) {
             *least = i64::MAX;
@@ -186,7 +202,10 @@ pub(crate) fn query_correction_offset(broker: &Arc<State>, request: &RemotingCom
 }
 
 /// QUERY_TOPICS_BY_CONSUMER (343).
-pub(crate) fn query_topics_by_consumer(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_topics_by_consumer(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let topics = broker
         .metadata
         .offsets
@@ -199,9 +218,9 @@ pub(crate) fn query_topics_by_consumer(broker: &Arc<State>, request: &RemotingCo
 
 /// QUERY_SUBSCRIPTION_BY_CONSUMER (345).
 pub(crate) fn query_subscription_by_consumer(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let (group, topic) = (request.text("group")?, request.text("topic")?);
     ok_json(&QuerySubscriptionResponseBody {
         group: group.to_owned(),
@@ -210,18 +229,21 @@ pub(crate) fn query_subscription_by_consumer(
     })
 }
 
-fn subscription(broker: &State, group: &str, topic: &str) -> Option<SubscriptionData> {
+fn subscription(broker: &BrokerState, group: &str, topic: &str) -> Option<SubscriptionData> {
     Some((*broker.clients.consumers.group(group)?.subscription(topic)?).clone())
 }
 
 /// QUERY_CONSUME_TIME_SPAN (303). Reads timestamps of messages, so it may block.
-pub(crate) fn query_consume_time_span(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_consume_time_span(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let (name, group) = (request.text("topic")?, request.text("group")?);
     let topic = broker
         .metadata
         .topics
         .get(name)
-        .ok_or_else(|| Refused::topic_absent(name))?;
+        .ok_or_else(|| RequestError::topic_absent(name))?;
     let store = &broker.store;
     let time_at = |queue_id, offset| store.store_time_at(name, queue_id, offset).unwrap_or(-1);
     let span = |queue_id| {
@@ -276,7 +298,10 @@ fn time_text(millis: i64) -> String {
 }
 
 /// CLONE_GROUP_OFFSET (314).
-pub(crate) fn clone_group_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn clone_group_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let (source, destination) = (request.text("srcGroup")?, request.text("destGroup")?);
     let topics = match request.text_or_blank("topic") {
         "" => broker.metadata.offsets.topics_of_group(source),
@@ -302,11 +327,14 @@ pub(crate) fn clone_group_offset(broker: &Arc<State>, request: &RemotingCommand)
 }
 
 /// QUERY_CONSUME_QUEUE (321). Reads queue files, so it may block.
-pub(crate) fn query_consume_queue(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_consume_queue(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let (topic, queue_id): (&str, i32) = (request.text("topic")?, request.number("queueId")?);
     let (index, count): (i64, i32) = (request.number("index")?, request.number("count")?);
     let Some(queue) = broker.store.find_queue(topic, queue_id) else {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "{queue_id}@{topic} is not exist!"
         )));
     };

@@ -3,60 +3,64 @@
 
 use std::sync::Arc;
 
-use broker_raft::entry::{Change, Conf};
-use broker_raft::member::{self, Role};
+use broker_raft::entry::{Membership, MembershipChange};
+use broker_raft::member::{self, RaftRole};
 use protocol::header::{
     DLedgerAddMemberRequestHeader, DLedgerRemoveMemberRequestHeader,
     DLedgerTransferLeadershipRequestHeader,
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Refused, ok, ok_json};
+use super::handler::{HandlerResult, RequestError, ok, ok_json};
 use crate::config::{id_of, name_of};
-use crate::context::Context;
-use crate::dledger::service::Group;
+use crate::context::AdminContext;
+use crate::dledger::service::DLedgerHandle;
 
-fn group(broker: &Context) -> Result<&Group, Refused> {
+fn group(broker: &AdminContext) -> Result<&DLedgerHandle, RequestError> {
     broker.group.get().ok_or_else(|| {
-        Refused::new(
+        RequestError::new(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
             "this broker is no member of a dledger group (enableDLegerCommitLog=false)",
         )
     })
 }
 
-fn member(name: &str) -> Result<u64, Refused> {
-    id_of(name).ok_or_else(|| Refused::system_error(format!("{name} is no member's name: nK is")))
+fn member(name: &str) -> Result<u64, RequestError> {
+    id_of(name)
+        .ok_or_else(|| RequestError::system_error(format!("{name} is no member's name: nK is")))
 }
 
-fn refused(group: &Group, why: &member::Refused) -> Refused {
-    if *why != member::Refused::NotLeader {
-        return Refused::system_error(why.to_string());
+fn refused(group: &DLedgerHandle, why: &member::RaftRequestError) -> RequestError {
+    if *why != member::RaftRequestError::NotLeader {
+        return RequestError::system_error(why.to_string());
     }
     let leader = group.status().and_then(|s| s.role.leader);
     let leader = leader.map_or_else(|| "nobody".to_owned(), name_of);
-    Refused::new(
+    RequestError::new(
         response_code::SERVICE_NOT_AVAILABLE,
         format!("{why}: {leader} does"),
     )
 }
 
 /// The group's membership. Only the leader may answer it.
-fn conf(group: &Group) -> Result<Conf, Refused> {
+fn conf(group: &DLedgerHandle) -> Result<Membership, RequestError> {
     group
         .status()
-        .filter(|s| s.role.role == Role::Leading)
+        .filter(|s| s.role.role == RaftRole::Leading)
         .map(|s| s.conf)
-        .ok_or_else(|| refused(group, &member::Refused::NotLeader))
+        .ok_or_else(|| refused(group, &member::RaftRequestError::NotLeader))
 }
 
 /// DLEDGER_STATUS (20101).
-pub(crate) fn get_status(broker: &Arc<Context>, _request: &RemotingCommand) -> Answer {
+pub(crate) fn get_status(broker: &Arc<AdminContext>, _request: &RemotingCommand) -> HandlerResult {
     ok_json(&group(broker)?.report())
 }
 
 /// DLEDGER_TRANSFER_LEADERSHIP (20102). The answer is sent when the transfer has started.
-pub(crate) fn transfer_leadership(broker: &Arc<Context>, request: &RemotingCommand) -> Answer {
+pub(crate) fn transfer_leadership(
+    broker: &Arc<AdminContext>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group = group(broker)?;
     let header: DLedgerTransferLeadershipRequestHeader = request.header()?;
     let target = header.target_id.as_deref().map(member).transpose()?;
@@ -65,7 +69,7 @@ pub(crate) fn transfer_leadership(broker: &Arc<Context>, request: &RemotingComma
 }
 
 /// DLEDGER_ADD_MEMBER (20103). The answer is sent when the change is in the leader's log, before it is committed.
-pub(crate) fn add_member(broker: &Arc<Context>, request: &RemotingCommand) -> Answer {
+pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) -> HandlerResult {
     let group = group(broker)?;
     let header: DLedgerAddMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
@@ -74,13 +78,16 @@ pub(crate) fn add_member(broker: &Arc<Context>, request: &RemotingCommand) -> An
     }
     let address = header.address;
     group
-        .change(Change::AddLearner { id, address })
+        .change(MembershipChange::AddLearner { id, address })
         .map_err(|why| refused(group, &why))?;
     ok()
 }
 
 /// DLEDGER_REMOVE_MEMBER (20104). The answer is sent when the change is in the leader's log, before it is committed.
-pub(crate) fn remove_member(broker: &Arc<Context>, request: &RemotingCommand) -> Answer {
+pub(crate) fn remove_member(
+    broker: &Arc<AdminContext>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group = group(broker)?;
     let header: DLedgerRemoveMemberRequestHeader = request.header()?;
     let id = member(&header.id)?;
@@ -88,7 +95,7 @@ pub(crate) fn remove_member(broker: &Arc<Context>, request: &RemotingCommand) ->
         return ok();
     }
     group
-        .change(Change::Remove { id })
+        .change(MembershipChange::Remove { id })
         .map_err(|why| refused(group, &why))?;
     ok()
 }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, page};
+use super::handler::{
+    ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, page,
+};
 use super::topics::delete_topics;
-use crate::State;
+use crate::BrokerState;
 use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
@@ -17,13 +19,15 @@ use crate::subscription::validate_group;
 /// attribute of groups. A group keeps those that it has from a newer broker (upstream
 /// `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn checked(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     mut config: SubscriptionGroupConfig,
-) -> Result<SubscriptionGroupConfig, Refused> {
+) -> Result<SubscriptionGroupConfig, RequestError> {
     validate_group(&config.group_name).map_err(invalid)?;
     if let Some(change) = config.attributes.keys().next() {
         let key = change.trim_start_matches(['+', '-']);
-        return Err(Refused::system_error(format!("unsupported key: {key}")));
+        return Err(RequestError::system_error(format!(
+            "unsupported key: {key}"
+        )));
     }
     if let Some(current) = broker.metadata.groups.find(&config.group_name) {
         config.attributes.clone_from(&current.attributes);
@@ -33,9 +37,9 @@ fn checked(
 
 /// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP (200).
 pub(crate) fn update_and_create_subscription_group(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let config = checked(broker, body(request)?)?;
     broker.metadata.groups.update([config])?;
     ok()
@@ -43,9 +47,9 @@ pub(crate) fn update_and_create_subscription_group(
 
 /// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST (225). Either all groups are changed or none.
 pub(crate) fn update_and_create_subscription_group_list(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let list: SubscriptionGroupList = body(request)?;
     let groups = list.group_config_list.into_iter();
     let groups: Vec<_> = groups
@@ -56,7 +60,10 @@ pub(crate) fn update_and_create_subscription_group_list(
 }
 
 /// GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), in pages like GET_ALL_TOPIC_CONFIG.
-pub(crate) fn get_all_subscription_group(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_all_subscription_group(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let mut wrapper = broker.metadata.groups.wrapper();
     let groups = &mut wrapper.subscription_group_table;
     let total = groups.len();
@@ -78,11 +85,14 @@ pub(crate) fn get_all_subscription_group(broker: &Arc<State>, request: &Remoting
 }
 
 /// GET_SUBSCRIPTIONGROUP_CONFIG (352).
-pub(crate) fn get_subscription_group(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_subscription_group(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text("group")?;
     match broker.metadata.groups.find(name) {
         Some(group) => ok_json(&*group),
-        None => Err(Refused::new(
+        None => Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("No group in this broker. group: {name}"),
         )),
@@ -91,15 +101,15 @@ pub(crate) fn get_subscription_group(broker: &Arc<State>, request: &RemotingComm
 
 /// UPDATE_AND_GET_GROUP_FORBIDDEN (353): whether the group may read the topic; changes that first if `readable` is given.
 pub(crate) fn update_and_get_group_forbidden(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let (group, topic) = (request.text("group")?, request.text("topic")?);
     let groups = &broker.metadata.groups;
     if let Some(readable) = request.ext_bool("readable") {
         let auto_create = broker.node.config().auto_create_subscription_group;
         let Some(config) = groups.find_or_create(group, auto_create) else {
-            return Err(Refused::new(
+            return Err(RequestError::new(
                 response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
                 format!("subscription group [{group}] does not exist"),
             ));
@@ -114,7 +124,10 @@ pub(crate) fn update_and_get_group_forbidden(
 }
 
 /// DELETE_SUBSCRIPTIONGROUP (207). 4.9 says `removeOffset`, 5.x `cleanOffset`.
-pub(crate) fn delete_subscription_group(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn delete_subscription_group(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text("groupName")?;
     let offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     if offsets {
@@ -130,7 +143,7 @@ pub(crate) fn delete_subscription_group(broker: &Arc<State>, request: &RemotingC
     }
     broker.metadata.groups.delete(name, offsets)?;
     if !broker.metadata.agreement.is_shared() {
-        broker.forget_group(name, offsets);
+        broker.purge_group(name, offsets);
     }
     ok()
 }

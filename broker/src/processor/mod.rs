@@ -3,7 +3,6 @@
 
 mod access;
 mod accounts;
-mod answer;
 mod assignment;
 pub(crate) mod client_manage;
 mod cold_data;
@@ -11,9 +10,11 @@ mod config;
 mod connections;
 mod consumer_manage;
 mod consumption;
+mod deferred;
 mod dledger;
-mod for_slaves;
 mod groups;
+mod handler;
+mod maintenance;
 pub(crate) mod pop;
 mod query_message;
 mod recall;
@@ -24,14 +25,13 @@ mod routes;
 mod runtime_info;
 mod send_back;
 mod send_message;
+mod slave_sync;
 mod topics;
 mod transaction;
 mod unread;
-mod upkeep;
 mod users;
-mod waiting;
 
-pub(crate) use self::access::{Guard, refuse_unsigned, watch_accounts};
+pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
 pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 
 use std::sync::Arc;
@@ -40,29 +40,29 @@ use bytes::BytesMut;
 use protocol::command::ReplyTarget;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::Connection;
-use remoting::server::{Request, Service};
+use remoting::server::{RemotingService, RequestView};
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::answer::{Answer, Refused as Refusal};
-use self::routes::{Route, Serve};
-use crate::State;
-use crate::ack::Pending;
-use crate::agreement::{InDoubt, Moment};
+use self::handler::{HandlerResult, RequestError};
+use self::routes::{RequestRoute, RouteHandler};
+use crate::BrokerState;
+use crate::ack::PendingAck;
+use crate::committer::{CommitUnknown, MetadataVersion};
 use crate::config::BrokerConfig;
-use crate::context::Context;
-use crate::messaging::put::Scratch;
+use crate::context::AdminContext;
+use crate::messaging::put::PutBuffers;
 use crate::messaging::{pull, subscription};
-use crate::topic::{Table, Topic};
+use crate::topic::{Topic, TopicTable};
 
-impl Refusal {
-    fn write(self, request: &Request<'_>, out: &mut BytesMut) {
+impl RequestError {
+    fn write(self, request: &RequestView<'_>, out: &mut BytesMut) {
         if !request.header.is_oneway() {
             RemotingCommand::from(self).reply_to(request).encode(out);
         }
     }
 
     /// Writes the refusal of a send. Java's producers read these two fields for every response code.
-    fn write_send(self, broker: &State, request: &Request<'_>, out: &mut BytesMut) {
+    fn write_send(self, broker: &BrokerState, request: &RequestView<'_>, out: &mut BytesMut) {
         if !request.header.is_oneway() {
             let config = broker.node.config();
             RemotingCommand::from(self)
@@ -76,37 +76,37 @@ impl Refusal {
 
 /// State of one connection's task that is reused between requests, to avoid allocations.
 #[derive(Default)]
-pub struct Local {
+pub struct ConnectionState {
     config: Option<Arc<BrokerConfig>>,
-    topics: Option<Arc<Table>>,
-    scratch: Scratch,
+    topics: Option<Arc<TopicTable>>,
+    scratch: PutBuffers,
     ids: String,
-    pending: Vec<Pending>,
+    pending: Vec<PendingAck>,
     /// `unannounced` or `changed` is not empty.
     has_others: bool,
     /// Answers that must also wait until the name servers know the topic.
-    unannounced: Vec<(Pending, Arc<Topic>)>,
+    unannounced: Vec<(PendingAck, Arc<Topic>)>,
     /// Leases that were changed.
-    changed: pop::Changed,
+    changed: pop::PendingLeaseChanges,
     /// Messages were appended and must be written with [`store::Store::drive`].
     driven: bool,
-    permitted: access::Permitted,
+    permitted: access::CachedSendPermission,
 }
 
 /// One listening port of the broker.
-pub struct FrontDoor {
+pub struct RequestDispatcher {
     /// The broker behind it.
-    pub(crate) context: Arc<Context>,
+    pub(crate) context: Arc<AdminContext>,
     /// Decides who may send which request, if access control is on.
-    pub(crate) guard: Option<Guard>,
+    pub(crate) authorizer: Option<Authorizer>,
     /// Whether this is the port whose number is two below the main one. It serves everything except pulls.
-    pub(crate) fast: bool,
+    pub(crate) vip_channel: bool,
     /// Requests come from this process, which has checked who sends them.
-    pub(crate) within: bool,
+    pub(crate) in_process: bool,
 }
 
-impl Service for FrontDoor {
-    type Local = Local;
+impl RemotingService for RequestDispatcher {
+    type ConnectionState = ConnectionState;
 
     fn opened(&self, _connection: &Arc<Connection>) {
         self.context.state.node.connection_opened();
@@ -115,11 +115,11 @@ impl Service for FrontDoor {
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut Local,
-        request: Request<'_>,
+        local: &mut ConnectionState,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
-        if let Some(guard) = &self.guard {
+        if let Some(guard) = &self.authorizer {
             let groups = &self.context.state.metadata.groups;
             let is_group = |name: &str| groups.find(name).is_some();
             let permitted = &mut local.permitted;
@@ -128,7 +128,7 @@ impl Service for FrontDoor {
                 connection,
                 permitted,
                 &request,
-                self.within,
+                self.in_process,
                 &is_group,
             ) {
                 // Only producers read the additional fields.
@@ -139,7 +139,7 @@ impl Service for FrontDoor {
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
                 send_message::send(&self.context.state, connection, local, &request, out)
             }
-            code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.fast => {
+            code::PULL_MESSAGE | code::LITE_PULL_MESSAGE if !self.vip_channel => {
                 let broker = &self.context.state;
                 let config = local.config.get_or_insert_with(|| broker.node.config());
                 match subscription::check(broker, connection, config, &request) {
@@ -165,13 +165,18 @@ impl Service for FrontDoor {
         }
     }
 
-    fn batch_end(&self, connection: &Arc<Connection>, local: &mut Local, out: &mut BytesMut) {
+    fn batch_end(
+        &self,
+        connection: &Arc<Connection>,
+        local: &mut ConnectionState,
+        out: &mut BytesMut,
+    ) {
         send_message::finish(&self.context.state, connection, local, out);
         local.config = None;
         local.topics = None;
     }
 
-    fn closed(&self, connection: &Arc<Connection>, _local: &mut Local) {
+    fn closed(&self, connection: &Arc<Connection>, _local: &mut ConnectionState) {
         self.context.state.held.closed(connection.id());
         self.context.state.held.wake_pops_of(connection.id());
         client_manage::connection_closed(&self.context.state, connection.id());
@@ -180,55 +185,57 @@ impl Service for FrontDoor {
 }
 
 /// Least number of bytes that a request counts while it is being served, even if its frame is shorter.
-const LEAST_WEIGHT: usize = 4 * 1024;
+const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 fn dispatch(
-    context: &Arc<Context>,
+    context: &Arc<AdminContext>,
     connection: &Arc<Connection>,
-    request: &Request<'_>,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
     let broker = &context.state;
     broker.node.metrics.requests.count(request.header.code);
-    let Some(route) = Route::of(request.header.code) else {
+    let Some(route) = RequestRoute::of(request.header.code) else {
         let unknown = RemotingCommand::not_supported(request.header.code).reply_to(request);
-        return answer_inline(&unknown, out);
+        return respond_inline(&unknown, out);
     };
     if let Err(refused) = route.check(broker) {
         return refused.write(request, out);
     }
-    let before = route.settles.then(|| broker.metadata.agreement.now());
+    let before = route
+        .wait_for_metadata
+        .then(|| broker.metadata.agreement.current_version());
     match route.serve {
-        Serve::Inline(serve) => {
+        RouteHandler::Inline(serve) => {
             let reply = reply_to(request, serve(broker, &request.to_command()));
-            settle(broker, connection, request, reply, before, out);
+            respond_after_metadata(broker, connection, request, reply, before, out);
         }
-        Serve::Client(serve) => {
+        RouteHandler::Client(serve) => {
             let reply = reply_to(request, serve(broker, connection, &request.to_command()));
-            settle(broker, connection, request, reply, before, out);
+            respond_after_metadata(broker, connection, request, reply, before, out);
         }
-        Serve::Blocking(serve) => {
+        RouteHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
-            block(broker, connection, request, out, move |r| {
+            serve_blocking(broker, connection, request, out, move |r| {
                 let response = serve(&state, r)?;
                 if let Some(before) = before {
                     state
                         .pools
                         .blocking
-                        .wait(state.settled(before))
-                        .map_err(Refusal::from)?;
+                        .wait(state.wait_for_metadata(before))
+                        .map_err(RequestError::from)?;
                 }
                 Ok(response)
             });
         }
-        Serve::Commanding(serve) => {
+        RouteHandler::Commanding(serve) => {
             let context = Arc::clone(context);
-            block(broker, connection, request, out, move |r| {
+            serve_blocking(broker, connection, request, out, move |r| {
                 serve(&context, r)
             });
         }
-        Serve::Relay(ask) => {
-            let Some(in_flight) = take(broker, request) else {
+        RouteHandler::Relay(ask) => {
+            let Some(in_flight) = reserve_memory(broker, request) else {
                 return busy().write(request, out);
             };
             let (state, asking) = (Arc::clone(broker), Arc::clone(connection));
@@ -242,14 +249,14 @@ fn dispatch(
     }
 }
 
-fn reply_to(request: &impl ReplyTarget, answer: Answer) -> RemotingCommand {
+fn reply_to(request: &impl ReplyTarget, answer: HandlerResult) -> RemotingCommand {
     answer
         .unwrap_or_else(RemotingCommand::from)
         .reply_to(request)
 }
 
 /// Appends an answer to the connection's output. A oneway request gets none.
-fn answer_inline(reply: &RemotingCommand, out: &mut BytesMut) {
+fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     if !reply.is_oneway() {
         reply.encode(out);
     }
@@ -257,37 +264,37 @@ fn answer_inline(reply: &RemotingCommand, out: &mut BytesMut) {
 
 /// Sends a successful answer only when the changes since `before` are durable and the name servers know them. All other
 /// answers are sent at once.
-fn settle(
-    broker: &Arc<State>,
+fn respond_after_metadata(
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    request: &Request<'_>,
+    request: &RequestView<'_>,
     reply: RemotingCommand,
-    before: Option<Moment>,
+    before: Option<MetadataVersion>,
     out: &mut BytesMut,
 ) {
     let Some(before) = before.filter(|_| reply.code == response_code::SUCCESS) else {
-        return answer_inline(&reply, out);
+        return respond_inline(&reply, out);
     };
-    if broker.is_settled(before) {
-        return answer_inline(&reply, out);
+    if broker.is_metadata_published(before) {
+        return respond_inline(&reply, out);
     }
-    let unknown = reply_to(request, Err(Refusal::from(InDoubt)));
+    let unknown = reply_to(request, Err(RequestError::from(CommitUnknown)));
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        let settled = broker.settled(before).await;
+        let settled = broker.wait_for_metadata(before).await;
         connection.send(if settled.is_ok() { &reply } else { &unknown });
     });
 }
 
 /// Serves a request on a thread that may block.
-fn block(
-    broker: &Arc<State>,
+fn serve_blocking(
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    request: &Request<'_>,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
-    serve: impl FnOnce(&RemotingCommand) -> Answer + Send + 'static,
+    serve: impl FnOnce(&RemotingCommand) -> HandlerResult + Send + 'static,
 ) {
-    let Some(in_flight) = take(broker, request) else {
+    let Some(in_flight) = reserve_memory(broker, request) else {
         return busy().write(request, out);
     };
     let (asking, command) = (Arc::clone(connection), request.to_command());
@@ -301,16 +308,16 @@ fn block(
 }
 
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if the limit is reached.
-fn take(broker: &State, request: &Request<'_>) -> Option<OwnedSemaphorePermit> {
-    let weight = request.frame_len.max(LEAST_WEIGHT);
+fn reserve_memory(broker: &BrokerState, request: &RequestView<'_>) -> Option<OwnedSemaphorePermit> {
+    let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
     let weight = u32::try_from(weight).unwrap_or(u32::MAX);
     Arc::clone(&broker.pools.in_flight)
         .try_acquire_many_owned(weight)
         .ok()
 }
 
-fn busy() -> Refusal {
-    Refusal::new(
+fn busy() -> RequestError {
+    RequestError::new(
         response_code::SYSTEM_BUSY,
         "[OVERLOAD]system busy, start flow control for a while",
     )

@@ -18,26 +18,28 @@ use protocol::header::{
     PollingInfoRequestHeader, PollingInfoResponseHeader, PopMessageRequestHeader,
     PopMessageResponseHeader,
 };
-use protocol::message::{Record, property, records, set_property};
+use protocol::message::{MessageRecord, property, records, set_property};
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::Connection;
-use remoting::server::Request;
+use remoting::server::RequestView;
 
-use super::Local;
-use super::answer::{Answer, Refused};
-use super::reply::{PASS_ON_TIMEOUT, PASSED_ON, passed_on};
-use super::waiting::{self, Asked};
-use crate::State;
-use crate::ack::{Level, Pending, Said};
+use super::ConnectionState;
+use super::deferred::{self, DeferredReply};
+use super::handler::{HandlerResult, RequestError};
+use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
+use crate::BrokerState;
+use crate::ack::{AckLevel, AckPayload, PendingAck};
 use crate::config::BrokerConfig;
-use crate::filter::Filter;
-use crate::leases::handle::{Handle, ORDERED};
-use crate::leases::queue::{BatchId, MAX_BATCH};
-use crate::leases::record::Writer;
-use crate::leases::{QueueId, Source};
-use crate::messaging::leases::{self, Claim};
-use crate::messaging::pop::{self, Attempt, Empty, Part, PopJob, Popped};
-use crate::messaging::put::Putter;
+use crate::filter::SubscriptionFilter;
+use crate::leases::handle::{ORDERED, ReceiptHandle};
+use crate::leases::queue::{MAX_BATCH, PopBatchId};
+use crate::leases::record::LeaseRecordWriter;
+use crate::leases::{PopQueueId, PopSource};
+use crate::messaging::leases::{self, LeasedMessageRef};
+use crate::messaging::pop::{
+    self, EmptyPopReason, PopAttempt, PopJob, PopResult, PoppedQueueBatch,
+};
+use crate::messaging::put::MessageAppender;
 use crate::messaging::subscription;
 use crate::topic::{LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, Topic, perm};
 
@@ -48,43 +50,48 @@ const MAX_POLL: Duration = Duration::from_secs(120);
 /// A request that was on its way for this much longer than its consumer waits is not served.
 const TOO_LATE_MS: i64 = 500;
 /// How long an acknowledgement waits until the leases have been read from the log.
-const WAIT_KNOWN: Duration = Duration::from_secs(5);
+const LEASE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Highest distance from the first message in a batch of acknowledgements.
 const MAX_BITS: usize = 1 << 16;
 
 /// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from disk.
 pub(super) fn pop(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut Local,
-    request: &Request<'_>,
+    local: &mut ConnectionState,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
     let config = local.config.get_or_insert_with(|| broker.node.config());
-    let checked = request.header.header().map_err(Refused::from).and_then(
-        |header: PopMessageRequestHeader| check(broker, config, &header, connection.id()),
-    );
+    let checked = request
+        .header
+        .header()
+        .map_err(RequestError::from)
+        .and_then(|header: PopMessageRequestHeader| {
+            check(broker, config, &header, connection.id())
+        });
     let (job, poll) = match checked {
         Ok(checked) => checked,
         Err(refused) => return refused.write(request, out),
     };
-    let asked = Asked::of(request);
+    let asked = DeferredReply::of(request);
     match pop::attempt(broker, &job) {
-        Attempt::Popped(popped) => {
+        PopAttempt::Popped(popped) => {
             let (end, era) = (popped.end, popped.era);
-            let said = Said::Frame(Box::new(answer(broker, &job, *popped, &asked.reply)));
+            let said =
+                AckPayload::Frame(Box::new(pop_response(broker, &job, *popped, &asked.reply)));
             local.driven = true;
             local
                 .pending
-                .push(asked.pending(said, Level::Confirmed, end, era));
+                .push(asked.pending(said, AckLevel::Confirmed, end, era));
         }
-        Attempt::Refused(refused) => refused.write(request, out),
-        Attempt::Nothing if poll.is_zero() && broker.leases.is_known() => {
-            nothing(&job, response_code::POLLING_TIMEOUT)
+        PopAttempt::Refused(refused) => refused.write(request, out),
+        PopAttempt::Nothing if poll.is_zero() && broker.leases.is_loaded() => {
+            empty_response(&job, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
         }
-        Attempt::Nothing | Attempt::More | Attempt::Disk(_) => {
+        PopAttempt::Nothing | PopAttempt::More | PopAttempt::Disk(_) => {
             let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
             let deadline = asked.received + poll;
             tokio::spawn(async move {
@@ -95,43 +102,46 @@ pub(super) fn pop(
 }
 
 async fn wait(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: Arc<PopJob>,
-    asked: &Asked,
+    asked: &DeferredReply,
     deadline: Instant,
 ) {
     let popped = pop::pop(broker, &job, deadline, || connection.is_open()).await;
     let code = match popped {
-        Ok(popped) if !connection.is_open() => return pop::give_back(broker, &job, &popped),
+        Ok(popped) if !connection.is_open() => {
+            return pop::release_undelivered(broker, &job, &popped);
+        }
         Ok(popped) => {
             let (end, era) = (popped.end, popped.era);
-            let said = Said::Frame(Box::new(answer(broker, &job, popped, &asked.reply)));
-            let pending = asked.pending(said, Level::Confirmed, end, era);
-            return waiting::answer(broker, connection, pending);
+            let said =
+                AckPayload::Frame(Box::new(pop_response(broker, &job, popped, &asked.reply)));
+            let pending = asked.pending(said, AckLevel::Confirmed, end, era);
+            return deferred::respond(broker, connection, pending);
         }
-        Err(Empty::Refused(refused)) => {
+        Err(EmptyPopReason::Refused(refused)) => {
             connection.send(&RemotingCommand::from(refused).reply_to(&asked.reply));
             return;
         }
-        Err(Empty::Nothing) => response_code::POLLING_TIMEOUT,
-        Err(Empty::TooMany) => response_code::POLLING_FULL,
+        Err(EmptyPopReason::Nothing) => response_code::POLLING_TIMEOUT,
+        Err(EmptyPopReason::TooMany) => response_code::POLLING_FULL,
     };
-    connection.send(&nothing(&job, code).reply_to(&asked.reply));
+    connection.send(&empty_response(&job, code).reply_to(&asked.reply));
 }
 
 /// Checks a pop in the same order as upstream `PopMessageProcessor`. Returns it with the time for which it may wait.
 fn check(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     header: &PopMessageRequestHeader,
     connection: u64,
-) -> Result<(PopJob, Duration), Refused> {
+) -> Result<(PopJob, Duration), RequestError> {
     let now = broker.node.clock.now_ms();
     let is_late = header.born_time > 0
         && header.born_time.saturating_add(header.poll_time) < now.saturating_sub(TOO_LATE_MS);
     if is_late {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::POLLING_TIMEOUT,
             format!(
                 "the broker[{}] pop message is timeout too much",
@@ -140,7 +150,7 @@ fn check(
         ));
     }
     if usize::try_from(header.max_msg_nums).is_ok_and(|most| most > MAX_BATCH) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
                 "the broker[{}] pop message's num is greater than {MAX_BATCH}",
@@ -168,14 +178,14 @@ fn check(
 
 /// A pop of this group, after the checks that all requests of this kind have in common.
 pub(crate) fn job(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     config: &BrokerConfig,
     (group, topic): (&str, &str),
     queue_id: i32,
     attempt: Option<Box<str>>,
-) -> Result<PopJob, Refused> {
+) -> Result<PopJob, RequestError> {
     on_master(broker)?;
-    let no_permission = |remark: String| Refused::new(response_code::NO_PERMISSION, remark);
+    let no_permission = |remark: String| RequestError::new(response_code::NO_PERMISSION, remark);
     if !perm::is_readable(config.broker_permission) {
         return Err(no_permission(format!(
             "the broker[{}] pop message is forbidden",
@@ -189,7 +199,7 @@ pub(crate) fn job(
         )));
     }
     if queue_id >= known.config.read_queue_nums {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
                 "queueId[{queue_id}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{}]",
@@ -207,7 +217,7 @@ pub(crate) fn job(
         .groups
         .find_or_create(group, config.auto_create_subscription_group)
         .ok_or_else(|| {
-            Refused::new(
+            RequestError::new(
                 response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
                 format!("subscription group [{group}] does not exist"),
             )
@@ -223,8 +233,8 @@ pub(crate) fn job(
             "the consumer group[{group}] is forbidden for topic[{topic}]"
         )));
     }
-    if Source::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
-        return Err(Refused::new(
+    if PopSource::Retry.topic(group, topic).len() > MAX_RETRY_TOPIC_BYTES {
+        return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!(
                 "the names {group} and {topic} are too long for a retry topic, which has both in its name and may have {MAX_RETRY_TOPIC_BYTES} characters: consume with pulls, or use shorter names"
@@ -237,25 +247,25 @@ pub(crate) fn job(
         queue_id: (queue_id >= 0).then_some(queue_id),
         max_count: MAX_BATCH,
         invisible_ms: 0,
-        filter: Filter::All,
+        filter: SubscriptionFilter::All,
         from_last: false,
         attempt,
         connection: 0,
     })
 }
 
-fn on_master(broker: &State) -> Result<(), Refused> {
+fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
     if broker.node.is_master() {
         return Ok(());
     }
     let (code, remark) = broker.not_master();
-    Err(Refused::new(code, remark))
+    Err(RequestError::new(code, remark))
 }
 
-fn topic_of(broker: &State, topic: &str) -> Result<Arc<Topic>, Refused> {
+fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
     let known = broker.metadata.topics.get(topic);
     known.ok_or_else(|| {
-        Refused::new(
+        RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{topic}] not exist, apply first please!"),
         )
@@ -270,7 +280,7 @@ fn revive_queue_id(job: &PopJob) -> i32 {
 }
 
 /// An answer without messages. Java's consumer needs the fields.
-fn nothing(job: &PopJob, code: i32) -> RemotingCommand {
+fn empty_response(job: &PopJob, code: i32) -> RemotingCommand {
     let header = PopMessageResponseHeader {
         invisible_time: job.invisible_ms,
         revive_qid: revive_queue_id(job),
@@ -280,16 +290,21 @@ fn nothing(job: &PopJob, code: i32) -> RemotingCommand {
 }
 
 /// Appends an entry of a list in the header; the entries are separated by semicolons.
-fn push(list: &mut String, queue: QueueId, value: std::fmt::Arguments<'_>) {
+fn push(list: &mut String, queue: PopQueueId, value: std::fmt::Arguments<'_>) {
     if !list.is_empty() {
         list.push(';');
     }
-    let QueueId { source, id } = queue;
+    let PopQueueId { source, id } = queue;
     let _ = write!(list, "{} {id} {value}", source as u8);
 }
 
 /// The frame with the messages.
-fn answer(broker: &State, job: &PopJob, popped: Popped, reply: &ReplyKey) -> BytesMut {
+fn pop_response(
+    broker: &BrokerState,
+    job: &PopJob,
+    popped: PopResult,
+    reply: &ReplyKey,
+) -> BytesMut {
     let (mut starts, mut offsets, mut counts) = (String::new(), String::new(), String::new());
     for part in &popped.parts {
         push(
@@ -316,7 +331,7 @@ fn answer(broker: &State, job: &PopJob, popped: Popped, reply: &ReplyKey) -> Byt
         msg_offset_info: Some(offsets),
         order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
     };
-    let is_retry = |part: &Part| part.queue.source != Source::Topic;
+    let is_retry = |part: &PoppedQueueBatch| part.queue.source != PopSource::Topic;
     let body: Bytes = match popped.parts.iter().any(is_retry) {
         true => under_original_topic(broker, job, &popped).into(),
         false => popped.records.freeze(),
@@ -331,7 +346,7 @@ fn answer(broker: &State, job: &PopJob, popped: Popped, reply: &ReplyKey) -> Byt
 
 /// How many times each message was handed out before. The consumer looks for an entry of the message, and then for one of
 /// the queue.
-fn push_repeats(counts: &mut String, part: &Part) {
+fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
     let most = part.repeats.iter().max().copied().unwrap_or(0);
     push(counts, part.queue, format_args!("{most}"));
     let source = part.queue.source as u8;
@@ -341,11 +356,11 @@ fn push_repeats(counts: &mut String, part: &Part) {
 }
 
 /// A consumer does not know the retry topics of pops. It gets their messages with the original topic and a complete handle.
-fn under_original_topic(broker: &State, job: &PopJob, popped: &Popped) -> Vec<u8> {
+fn under_original_topic(broker: &BrokerState, job: &PopJob, popped: &PopResult) -> Vec<u8> {
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
     for part in &popped.parts {
         let bytes = &popped.records[part.records.clone()];
-        if part.queue.source == Source::Topic {
+        if part.queue.source == PopSource::Topic {
             body.extend_from_slice(bytes);
             continue;
         }
@@ -357,10 +372,10 @@ fn under_original_topic(broker: &State, job: &PopJob, popped: &Popped) -> Vec<u8
             let mut properties = record.properties.to_vec();
             let text = handle.to_string();
             set_property(&mut properties, property::POP_CK, text.as_bytes());
-            let renamed = Record {
+            let renamed = MessageRecord {
                 topic: job.topic.name().as_bytes(),
                 properties: &properties,
-                ..Record::from(&record)
+                ..MessageRecord::from(&record)
             };
             let encoded = renamed.encode(&mut body);
             if let Err(error) = encoded {
@@ -374,8 +389,13 @@ fn under_original_topic(broker: &State, job: &PopJob, popped: &Popped) -> Vec<u8
 }
 
 /// The handle of a popped message.
-pub(crate) fn handle(broker: &State, job: &PopJob, part: &Part, offset: i64) -> Handle {
-    Handle {
+pub(crate) fn handle(
+    broker: &BrokerState,
+    job: &PopJob,
+    part: &PoppedQueueBatch,
+    offset: i64,
+) -> ReceiptHandle {
+    ReceiptHandle {
         batch: part.batch,
         invisible_ms: job.invisible_ms,
         revive_queue_id: revive_queue_id(job),
@@ -386,17 +406,17 @@ pub(crate) fn handle(broker: &State, job: &PopJob, part: &Part, offset: i64) -> 
 }
 
 /// A message that a request names.
-struct Named {
+struct PoppedMessageRef {
     group: String,
     topic: String,
-    queue: QueueId,
-    batch: BatchId,
+    queue: PopQueueId,
+    batch: PopBatchId,
     offset: i64,
 }
 
-impl Named {
-    fn claim(&self) -> Claim<'_> {
-        Claim {
+impl PoppedMessageRef {
+    fn claim(&self) -> LeasedMessageRef<'_> {
+        LeasedMessageRef {
             group: &self.group,
             topic: &self.topic,
             queue: self.queue,
@@ -407,31 +427,31 @@ impl Named {
 }
 
 /// A checked request that changes leases.
-enum Work {
-    Acknowledge(Vec<Named>),
-    Extend(Named, i64, i32),
+enum LeaseOperation {
+    Acknowledge(Vec<PoppedMessageRef>),
+    Extend(PoppedMessageRef, i64, i32),
 }
 
 /// Changes of leases that were not stored yet, and the answers that wait for that.
 #[derive(Default)]
-pub(super) struct Changed {
-    writer: Writer,
-    answers: Vec<(Asked, Said)>,
+pub(super) struct PendingLeaseChanges {
+    writer: LeaseRecordWriter,
+    answers: Vec<(DeferredReply, AckPayload)>,
 }
 
 /// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the changes.
 pub(super) fn change_leases(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut Local,
-    request: &Request<'_>,
+    local: &mut ConnectionState,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
-    if !broker.node.is_master() && request.header.ext_get(PASSED_ON).is_none() {
+    if !broker.node.is_master() && request.header.ext_get(FORWARDED).is_none() {
         let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
         let request = request.to_command();
         tokio::spawn(async move {
-            let answer = pass_on(&broker, &request).await;
+            let answer = forward_to_master(&broker, &request).await;
             connection.send(&answer.reply_to(&request));
         });
         return;
@@ -445,12 +465,12 @@ pub(super) fn change_leases(
                 // Java's client reads the fields before it looks at the code.
                 answer = answer.with_header(&header);
             }
-            return super::answer_inline(&answer.reply_to(request), out);
+            return super::respond_inline(&answer.reply_to(request), out);
         }
     };
-    let asked = Asked::of(request);
-    if broker.leases.is_known() {
-        let said = work.carry_out(broker, &asked.reply, &mut local.changed.writer);
+    let asked = DeferredReply::of(request);
+    if broker.leases.is_loaded() {
+        let said = work.execute(broker, &asked.reply, &mut local.changed.writer);
         local.changed.answers.push((asked, said));
         local.driven = true;
         local.has_others = true;
@@ -459,26 +479,26 @@ pub(super) fn change_leases(
     // Right after a start or a change of the master.
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(WAIT_KNOWN, broker.leases.known()).await;
-        let mut changed = Changed::default();
-        let said = work.carry_out(&broker, &asked.reply, &mut changed.writer);
+        let _ = tokio::time::timeout(LEASE_LOAD_TIMEOUT, broker.leases.wait_loaded()).await;
+        let mut changed = PendingLeaseChanges::default();
+        let said = work.execute(&broker, &asked.reply, &mut changed.writer);
         changed.answers.push((asked, said));
         let mut out = BytesMut::new();
         let mut pending = Vec::new();
         finish(&broker, &mut changed, &mut pending, &mut out);
         connection.send_encoded(&out);
         for pending in pending {
-            waiting::answer(&broker, &connection, pending);
+            deferred::respond(&broker, &connection, pending);
         }
     });
 }
 
 /// Asks the master of this group. After an election, clients still send here what concerns messages that they got here.
-async fn pass_on(broker: &State, request: &RemotingCommand) -> RemotingCommand {
+async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> RemotingCommand {
     let own = |data: &&BrokerData| data.broker_name == *broker.node.name();
     let route = broker
         .routes
-        .of(request.ext("topic").unwrap_or(LEASE_TOPIC))
+        .topic_route(request.ext("topic").unwrap_or(LEASE_TOPIC))
         .await;
     let master = route.as_ref().and_then(|route| {
         let address = route.broker_datas.iter().find(own)?.broker_addrs.get(&0)?;
@@ -486,10 +506,10 @@ async fn pass_on(broker: &State, request: &RemotingCommand) -> RemotingCommand {
     });
     let answer = match master {
         Some(master) => {
-            let passed = passed_on(request);
+            let passed = forwarded_request(request);
             let answer = broker
                 .masters
-                .invoke(&master, passed, PASS_ON_TIMEOUT)
+                .invoke(&master, passed, FORWARD_TIMEOUT)
                 .await;
             answer.map_err(|error| error.to_string())
         }
@@ -510,15 +530,15 @@ async fn pass_on(broker: &State, request: &RemotingCommand) -> RemotingCommand {
 /// Stores the changes of a socket read in one record. The answers wait like those of sends, but never for a slave that is
 /// away.
 pub(super) fn finish(
-    broker: &Arc<State>,
-    changed: &mut Changed,
-    pending: &mut Vec<Pending>,
+    broker: &Arc<BrokerState>,
+    changed: &mut PendingLeaseChanges,
+    pending: &mut Vec<PendingAck>,
     out: &mut BytesMut,
 ) {
     if changed.answers.is_empty() {
         return;
     }
-    let era = broker.acks.era();
+    let era = broker.acks.epoch();
     let stored = leases::store(broker, &mut changed.writer);
     let answers = changed.answers.drain(..);
     let appended = match stored {
@@ -526,19 +546,19 @@ pub(super) fn finish(
         Err(error) => {
             for (asked, _) in answers {
                 let refused = RemotingCommand::from(leases::refusal(&error));
-                super::answer_inline(&refused.reply_to(&asked.reply), out);
+                super::respond_inline(&refused.reply_to(&asked.reply), out);
             }
             return;
         }
     };
-    let putter = Putter {
+    let putter = MessageAppender {
         broker,
         config: &broker.node.config(),
         table: &broker.metadata.topics.table(),
     };
     let (end, level) = match appended {
         Some(appended) => (appended.end, putter.level(false, appended.end).0),
-        None => (0, Level::Confirmed),
+        None => (0, AckLevel::Confirmed),
     };
     for (asked, said) in answers {
         if !asked.reply.oneway {
@@ -547,7 +567,10 @@ pub(super) fn finish(
     }
 }
 
-fn read_work(broker: &State, request: &Request<'_>) -> Result<Work, Refused> {
+fn read_work(
+    broker: &BrokerState,
+    request: &RequestView<'_>,
+) -> Result<LeaseOperation, RequestError> {
     on_master(broker)?;
     match request.header.code {
         request_code::ACK_MESSAGE => {
@@ -558,7 +581,7 @@ fn read_work(broker: &State, request: &Request<'_>) -> Result<Work, Refused> {
                 (header.queue_id, header.offset, 0),
                 &header.extra_info,
             )?;
-            Ok(Work::Acknowledge(vec![named.0]))
+            Ok(LeaseOperation::Acknowledge(vec![named.0]))
         }
         request_code::CHANGE_MESSAGE_INVISIBLETIME => {
             let header: ChangeInvisibleTimeRequestHeader = request.header.header()?;
@@ -569,22 +592,22 @@ fn read_work(broker: &State, request: &Request<'_>) -> Result<Work, Refused> {
                 &header.extra_info,
             )?;
             let time = header.invisible_time;
-            Ok(Work::Extend(named, time, revive_queue_id))
+            Ok(LeaseOperation::Extend(named, time, revive_queue_id))
         }
-        _ => batch(request.body).map(Work::Acknowledge),
+        _ => batch(request.body).map(LeaseOperation::Acknowledge),
     }
 }
 
 /// `behind`: how far the offset must lie before the end of its queue.
 fn named(
-    broker: &State,
+    broker: &BrokerState,
     (group, stored): (String, &str),
     (queue_id, offset, behind): (i32, i64, i64),
     handle: &str,
-) -> Result<(Named, i32), Refused> {
+) -> Result<(PoppedMessageRef, i32), RequestError> {
     let topic = topic_of(broker, stored)?;
     if !(0..topic.config.read_queue_nums).contains(&queue_id) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             format!(
                 "queueId[{queue_id}] is illegal, topic:[{stored}] topicConfig.readQueueNums:[{}]",
@@ -597,29 +620,29 @@ fn named(
         broker.store.max_offset(stored, queue_id),
     );
     if !(min..=max - behind).contains(&offset) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_MESSAGE,
             format!(
                 "offset is illegal, key:{stored}@{queue_id}, commit:{offset}, store:{min}~{max}"
             ),
         ));
     }
-    let handle: Handle = handle.parse().map_err(|_| {
-        Refused::system_error(format!("{handle:?} is not the handle of a popped message"))
+    let handle: ReceiptHandle = handle.parse().map_err(|_| {
+        RequestError::system_error(format!("{handle:?} is not the handle of a popped message"))
     })?;
     let source = handle.queue.source;
     let original = source.original(&group, stored).unwrap_or(stored);
     // A handle of another broker names no lease here, even if its numbers fit.
     let is_ours = *handle.broker_name == *broker.node.name();
-    let named = Named {
+    let named = PoppedMessageRef {
         topic: original.to_owned(),
-        queue: QueueId {
+        queue: PopQueueId {
             source,
             id: queue_id,
         },
         batch: match is_ours {
             true => handle.batch,
-            false => BatchId {
+            false => PopBatchId {
                 start: -1,
                 pop_time: -1,
             },
@@ -630,33 +653,33 @@ fn named(
     Ok((named, handle.revive_queue_id))
 }
 
-fn batch(body: &[u8]) -> Result<Vec<Named>, Refused> {
+fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
     let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
-        Refused::system_error(format!("the acknowledgements cannot be read: {error}"))
+        RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
     if body.acks.is_empty() {
-        return Err(Refused::new(response_code::NO_MESSAGE, "no messages"));
+        return Err(RequestError::new(response_code::NO_MESSAGE, "no messages"));
     }
     let mut all = Vec::new();
     for ack in body.acks {
         let source = match &*ack.retry {
-            "1" => Source::Retry,
-            "2" => Source::RetryV2,
-            _ => Source::Topic,
+            "1" => PopSource::Retry,
+            "2" => PopSource::RetryV2,
+            _ => PopSource::Topic,
         };
         let bits = STANDARD.decode(&ack.bit_set).map_err(|_| {
-            Refused::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
+            RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
         })?;
         let is_set = |at: &usize| bits[at / 8] & 1 << (at % 8) != 0;
         for at in (0..bits.len().saturating_mul(8).min(MAX_BITS)).filter(is_set) {
-            all.push(Named {
+            all.push(PoppedMessageRef {
                 group: ack.consumer_group.clone(),
                 topic: ack.topic.clone(),
-                queue: QueueId {
+                queue: PopQueueId {
                     source,
                     id: ack.queue_id,
                 },
-                batch: BatchId {
+                batch: PopBatchId {
                     start: ack.start_offset,
                     pop_time: ack.pop_time,
                 },
@@ -667,16 +690,21 @@ fn batch(body: &[u8]) -> Result<Vec<Named>, Refused> {
     Ok(all)
 }
 
-impl Work {
+impl LeaseOperation {
     /// Changes the leases in memory. Returns the content of the answer. As in upstream, a handle that is not known or no
     /// longer valid is no error.
-    fn carry_out(&self, broker: &State, reply: &ReplyKey, writer: &mut Writer) -> Said {
+    fn execute(
+        &self,
+        broker: &BrokerState,
+        reply: &ReplyKey,
+        writer: &mut LeaseRecordWriter,
+    ) -> AckPayload {
         match self {
             Self::Acknowledge(messages) => {
                 for message in messages {
                     leases::acknowledge(broker, &message.claim(), writer);
                 }
-                Said::Done
+                AckPayload::Done
             }
             Self::Extend(message, time, revive_queue_id) => {
                 let new = leases::extend(broker, &message.claim(), *time, writer);
@@ -689,14 +717,14 @@ impl Work {
                 let answer = RemotingCommand::response(response_code::SUCCESS)
                     .with_header(&header)
                     .reply_to(reply);
-                Said::Frame(Box::new(answer.to_frame()))
+                AckPayload::Frame(Box::new(answer.to_frame()))
             }
         }
     }
 }
 
 /// PEEK_MESSAGE (200052): the next messages of a group, which stay where they are. May read from disk.
-pub(crate) fn peek_message(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn peek_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let config = broker.node.config();
@@ -717,7 +745,10 @@ pub(crate) fn peek_message(broker: &Arc<State>, request: &RemotingCommand) -> An
 }
 
 /// NOTIFICATION (200054): waits until a group would get a message.
-pub(super) async fn notification(broker: Arc<State>, request: RemotingCommand) -> Answer {
+pub(super) async fn notification(
+    broker: Arc<BrokerState>,
+    request: RemotingCommand,
+) -> HandlerResult {
     let header: NotificationRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);
     let order = header.order.unwrap_or(false);
@@ -734,7 +765,7 @@ pub(super) async fn notification(broker: Arc<State>, request: RemotingCommand) -
 }
 
 /// POLLING_INFO (200055): how many consumers of a group wait for a message.
-pub(crate) fn polling_info(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn polling_info(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let header: PollingInfoRequestHeader = request.header()?;
     topic_of(broker, &header.topic)?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);

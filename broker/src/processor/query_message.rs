@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Refused};
-use crate::State;
+use super::handler::{HandlerResult, RequestError};
+use crate::BrokerState;
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
 /// Finds the messages of a topic that have a key, newest first. The index stores only hashes, which may collide, so the
 /// client compares the real keys.
-pub(crate) fn query_message(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let text = |name: &str| request.ext(name).unwrap_or_default();
     let number = |name: &str, otherwise: i64| {
         request
@@ -61,7 +61,10 @@ pub(crate) fn query_message(broker: &Arc<State>, request: &RemotingCommand) -> A
 }
 
 /// Returns the record at the offset in the message id. The host in the id is ignored.
-pub(crate) fn view_message_by_id(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn view_message_by_id(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let offset = request.ext("offset").unwrap_or_default();
     let record = offset
         .parse()
@@ -69,7 +72,7 @@ pub(crate) fn view_message_by_id(broker: &Arc<State>, request: &RemotingCommand)
         .and_then(|position| broker.store.record_at(position));
     match record {
         Some(record) => Ok(RemotingCommand::response(response_code::SUCCESS).with_body(record)),
-        None => Err(Refused::system_error(format!(
+        None => Err(RequestError::system_error(format!(
             "can not find message by the offset, {offset}"
         ))),
     }

@@ -6,9 +6,9 @@ use protocol::message::push_property;
 use protocol::{RemotingCommand, response_code};
 use store::TIMER_DEL_UNIQKEY;
 
-use super::answer::{Answer, Fields, Refused, ok};
-use super::reply::{PASS_ON_TIMEOUT, PASSED_ON, passed_on};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
+use crate::BrokerState;
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::timers::{RecallHandle, TimerRules};
 use crate::topic::perm;
@@ -17,26 +17,30 @@ use crate::topic::perm;
 const RECALL_TAG: &str = "_RECALL_TAG_";
 
 /// Clients that speak gRPC send the request to any broker. It passes on what another one has to recall.
-pub(crate) async fn recall_message(broker: Arc<State>, request: RemotingCommand) -> Answer {
+pub(crate) async fn recall_message(
+    broker: Arc<BrokerState>,
+    request: RemotingCommand,
+) -> HandlerResult {
     if let Some(address) = owner(&broker, &request).await {
-        let passed = passed_on(&request);
-        let answer = broker.masters.invoke(&address, passed, PASS_ON_TIMEOUT);
+        let passed = forwarded_request(&request);
+        let answer = broker.masters.invoke(&address, passed, FORWARD_TIMEOUT);
         return answer.await.map_err(|error| {
-            Refused::system_error(format!("recall failed, {address} does not answer: {error}"))
+            RequestError::system_error(format!("recall failed, {address} does not answer: {error}"))
         });
     }
     let recalled = tokio::task::spawn_blocking(move || recall(&broker, &request));
-    let failed = |error| Refused::system_error(format!("recall failed, execute error: {error}"));
+    let failed =
+        |error| RequestError::system_error(format!("recall failed, execute error: {error}"));
     recalled.await.map_err(failed)?
 }
 
 /// The address of the master that has the message, if it is another one.
-async fn owner(broker: &State, request: &RemotingCommand) -> Option<String> {
+async fn owner(broker: &BrokerState, request: &RemotingCommand) -> Option<String> {
     let handle = RecallHandle::decode(request.ext("recallHandle")?)?;
-    if handle.broker_name == broker.node.name() || request.ext(PASSED_ON).is_some() {
+    if handle.broker_name == broker.node.name() || request.ext(FORWARDED).is_some() {
         return None;
     }
-    let route = broker.routes.of(&handle.topic).await?;
+    let route = broker.routes.topic_route(&handle.topic).await?;
     let owner = route
         .broker_datas
         .iter()
@@ -44,8 +48,9 @@ async fn owner(broker: &State, request: &RemotingCommand) -> Option<String> {
     owner.broker_addrs.get(&0).cloned()
 }
 
-fn recall(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
-    let refuse = |code, remark: &str| Err(Refused::new(code, format!("recall failed, {remark}")));
+fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+    let refuse =
+        |code, remark: &str| Err(RequestError::new(code, format!("recall failed, {remark}")));
     let config = broker.node.config();
     if !config.recall_message_enable {
         return refuse(
@@ -73,7 +78,7 @@ fn recall(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
     };
     let illegal = |remark| refuse(response_code::ILLEGAL_OPERATION, remark);
     let Some(handle) = RecallHandle::decode(request.text_or_blank("recallHandle")) else {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::ILLEGAL_OPERATION,
             "recall handle is invalid",
         ));

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocol::body::GetConsumerStatusBody;
-use protocol::json::{self, KeyStyle};
+use protocol::json::{self, QueueKeyStyle};
 use protocol::message::MessageId;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
 
-use super::answer::{Answer, Fields, Refused};
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
 use super::reset_offset::VERSION_WITH_RESET;
-use crate::State;
+use crate::BrokerState;
 
 /// First client version that can answer these requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
@@ -26,9 +26,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// GET_CONSUMER_RUNNING_INFO (307).
 pub(crate) async fn get_consumer_running_info(
-    broker: Arc<State>,
+    broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let relayed = with_fields(&request, &["consumerGroup", "clientId", "jstackEnable"]);
     call_consumer(&broker, relayed).await
 }
@@ -36,9 +36,9 @@ pub(crate) async fn get_consumer_running_info(
 /// CONSUME_MESSAGE_DIRECTLY (309): the request names a message by its id, and the broker adds the
 /// message itself.
 pub(crate) async fn consume_message_directly(
-    broker: Arc<State>,
+    broker: Arc<BrokerState>,
     request: RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     const FIELDS: &[&str] = &[
         "consumerGroup",
         "clientId",
@@ -50,11 +50,11 @@ pub(crate) async fn consume_message_directly(
     let id = request.text("msgId")?;
     let offset = MessageId::parse(id)
         .and_then(|id| u64::try_from(id.offset).ok())
-        .ok_or_else(|| Refused::system_error(format!("the message id {id} cannot be read")))?;
+        .ok_or_else(|| RequestError::system_error(format!("the message id {id} cannot be read")))?;
     let store = Arc::clone(&broker.store);
     let Ok(Some(record)) = tokio::task::spawn_blocking(move || store.record_at(offset)).await
     else {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "can not find message by the offset, {offset}"
         )));
     };
@@ -75,7 +75,7 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     }
 }
 
-async fn call_consumer(broker: &State, request: RemotingCommand) -> Answer {
+async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> HandlerResult {
     let (group, client_id) = (
         request.text("consumerGroup")?,
         request.text_or_blank("clientId"),
@@ -89,33 +89,36 @@ async fn call_consumer(broker: &State, request: RemotingCommand) -> Answer {
         .as_ref()
         .and_then(|member| broker.clients.connections.get(member.connection));
     let (Some(member), Some(connection)) = (member, connection) else {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "The Consumer <{group}> <{client_id}> not online"
         )));
     };
     if member.version < VERSION_WITH_RELAYS {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "The Consumer <{client_id}> Version <{}> too low to finish, please upgrade it to V3_1_8_SNAPSHOT",
             member.version
         )));
     }
     match connection.invoke(request.clone(), RELAY_TIMEOUT).await {
         Ok(answer) => Ok(answer),
-        Err(InvokeError::Timeout(..)) => Err(Refused::new(
+        Err(InvokeError::Timeout(..)) => Err(RequestError::new(
             response_code::CONSUME_MSG_TIMEOUT,
             format!(
                 "consumer <{group}> <{client_id}> Exception: it did not answer within {} s",
                 RELAY_TIMEOUT.as_secs()
             ),
         )),
-        Err(error) => Err(Refused::system_error(format!(
+        Err(error) => Err(RequestError::system_error(format!(
             "invoke consumer <{group}> <{client_id}> Exception: {error}"
         ))),
     }
 }
 
 /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks every member of the group, or only the one in `clientAddr`.
-pub(crate) async fn get_consumer_status(broker: Arc<State>, request: RemotingCommand) -> Answer {
+pub(crate) async fn get_consumer_status(
+    broker: Arc<BrokerState>,
+    request: RemotingCommand,
+) -> HandlerResult {
     let (topic, group) = (request.text("topic")?, request.text("group")?);
     let only = request.text_or_blank("clientAddr");
     let members = broker
@@ -125,7 +128,7 @@ pub(crate) async fn get_consumer_status(broker: Arc<State>, request: RemotingCom
         .map(|members| members.members())
         .unwrap_or_default();
     if members.is_empty() {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "No Any Consumer online in the consumer group: [{group}]"
         )));
     }
@@ -136,7 +139,7 @@ pub(crate) async fn get_consumer_status(broker: Arc<State>, request: RemotingCom
         .filter(|member| only.is_empty() || *member.client_id == *only)
     {
         if member.version < VERSION_WITH_RESET {
-            return Err(Refused::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "the client does not support this feature. version={}",
                 member.version
             )));
@@ -159,7 +162,7 @@ pub(crate) async fn get_consumer_status(broker: Arc<State>, request: RemotingCom
                 .insert(client_id.to_string(), answer.message_queue_table);
         }
     }
-    let text = json::to_vec(&status, KeyStyle::for_language(request.language));
+    let text = json::to_vec(&status, QueueKeyStyle::for_language(request.language));
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use protocol::header::{
     ReplyMessageRequestHeader, SendMessageRequestHeader, SendMessageRequestHeaderV2,
     SendMessageResponseHeader,
@@ -16,8 +16,8 @@ use protocol::message::{MessageId, find_property, property, set_property};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 
-use super::answer::{Answer, Refused};
-use crate::State;
+use super::handler::{HandlerResult, RequestError};
+use crate::BrokerState;
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::properties::strip_broker_properties;
 use crate::topic::{Topic, perm};
@@ -25,41 +25,41 @@ use crate::topic::{Topic, perm};
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same with another master, or a name server.
-pub(super) const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// A producer that has just started sends its first heartbeat within this time. Upstream refuses a reply that is faster.
 const HEARTBEAT_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Upstream's remarks, which clients log.
 const PUSH_FAILED: &str = "push reply message";
 const NOT_FOUND: &str = " not found.";
 /// Marks a request that comes from another master: it goes no further. A reply is stored there.
-pub(super) const PASSED_ON: &str = "passedOn";
+pub(super) const FORWARDED: &str = "passedOn";
 
 /// A copy of the request for another master.
-pub(super) fn passed_on(request: &RemotingCommand) -> RemotingCommand {
+pub(super) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
     let passed = RemotingCommand {
         ext_fields: request.ext_fields.clone(),
         body: request.body.clone(),
         ..RemotingCommand::request(request.code)
     };
-    passed.with_ext(PASSED_ON, "true")
+    passed.with_ext(FORWARDED, "true")
 }
 
 /// SEND_REPLY_MESSAGE (324, 325).
 pub(crate) async fn send_reply_message(
-    broker: Arc<State>,
+    broker: Arc<BrokerState>,
     from: SocketAddr,
     request: RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let header = header(&request)?;
     broker
         .accepts_sends()
-        .map_err(|(code, remark)| Refused::new(code, remark))?;
+        .map_err(|(code, remark)| RequestError::new(code, remark))?;
     let Some(topic) = broker.metadata.topics.get(&header.topic) else {
-        return Err(Refused::topic_absent(&header.topic));
+        return Err(RequestError::topic_absent(&header.topic));
     };
     if !topic.may_be_sent_to || !perm::is_writable(topic.config.perm) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_PERMISSION,
             format!("the topic[{}] sending message is forbidden", header.topic),
         ));
@@ -68,11 +68,11 @@ pub(crate) async fn send_reply_message(
     let Some(client_id) = find_property(properties.as_bytes(), property::MESSAGE_REPLY_TO_CLIENT)
         .map(|id| String::from_utf8_lossy(id).into_owned())
     else {
-        return Err(Refused::system_error(
+        return Err(RequestError::system_error(
             "the reply has no property REPLY_TO_CLIENT, which names the producer that asked",
         ));
     };
-    let passed_on = request.ext(PASSED_ON).is_some();
+    let passed_on = request.ext(FORWARDED).is_some();
     let pushed = deliver(&broker, from, &header, &client_id, &request, passed_on).await;
     let mut answer = SendMessageResponseHeader {
         msg_id: "0".to_owned(),
@@ -96,7 +96,7 @@ pub(crate) async fn send_reply_message(
         .with_ext("TRACE_ON", config.trace_on.to_string()))
 }
 
-fn header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, Refused> {
+fn header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, RequestError> {
     if request.code == request_code::SEND_REPLY_MESSAGE {
         return Ok(request.header()?);
     }
@@ -121,13 +121,13 @@ fn header(request: &RemotingCommand) -> Result<SendMessageRequestHeader, Refused
 
 /// Brings the reply to the producer that asked, wherever it is connected.
 async fn deliver(
-    broker: &State,
+    broker: &BrokerState,
     from: SocketAddr,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
     passed_on: bool,
-) -> Result<(), Refused> {
+) -> Result<(), RequestError> {
     let give_up = Instant::now() + HEARTBEAT_WITHIN;
     loop {
         let clients = &broker.clients;
@@ -135,27 +135,27 @@ async fn deliver(
         if let Some(connection) = connection.and_then(|id| clients.connections.get(id)) {
             return push(broker, &connection, from, header, client_id, request).await;
         }
-        if !passed_on && let Some(pushed) = pass_on(broker, request).await {
+        if !passed_on && let Some(pushed) = forward(broker, request).await {
             return pushed;
         }
         if passed_on || Instant::now() >= give_up {
-            return Err(Refused::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "{PUSH_FAILED} fail, channel of <{client_id}>{NOT_FOUND}"
             )));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Gives the reply to a producer that is connected to this broker.
 async fn push(
-    broker: &State,
+    broker: &BrokerState,
     connection: &Connection,
     from: SocketAddr,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
-) -> Result<(), Refused> {
+) -> Result<(), RequestError> {
     let now = broker.node.clock.now_ms();
     let mut properties = header.properties.clone().unwrap_or_default().into_bytes();
     set_property(
@@ -183,21 +183,25 @@ async fn push(
         .with_body(request.body.clone());
     match connection.invoke(push, PUSH_TIMEOUT).await {
         Ok(answer) if answer.is_success() => Ok(()),
-        Ok(answer) => Err(Refused::system_error(format!(
+        Ok(answer) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {}",
             answer.remark.unwrap_or_default()
         ))),
-        Err(error) => Err(Refused::system_error(format!(
+        Err(error) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {error}"
         ))),
     }
 }
 
 /// Asks the other masters of the topic, one after the other, until one of them knows the producer. Returns its result.
-async fn pass_on(broker: &State, request: &RemotingCommand) -> Option<Result<(), Refused>> {
+async fn forward(
+    broker: &BrokerState,
+    request: &RemotingCommand,
+) -> Option<Result<(), RequestError>> {
     let header = header(request).ok()?;
     let name_servers = broker.node.settings.raw.namesrv_addr.clone();
-    let admin = Admin::new(broker.masters.clone(), name_servers).with_timeout(PASS_ON_TIMEOUT);
+    let admin =
+        AdminClient::new(broker.masters.clone(), name_servers).with_timeout(FORWARD_TIMEOUT);
     let route = admin.topic_route(&header.topic).await.ok()??;
     for master in route
         .broker_datas
@@ -207,7 +211,7 @@ async fn pass_on(broker: &State, request: &RemotingCommand) -> Option<Result<(),
         let Some(address) = master.broker_addrs.get(&0) else {
             continue;
         };
-        let Ok(answer) = admin.invoke(address, passed_on(request)).await else {
+        let Ok(answer) = admin.invoke(address, forwarded_request(request)).await else {
             continue;
         };
         let remark = answer.remark.clone().unwrap_or_default();
@@ -215,7 +219,7 @@ async fn pass_on(broker: &State, request: &RemotingCommand) -> Option<Result<(),
             return Some(Ok(()));
         }
         if remark.starts_with(PUSH_FAILED) && !remark.ends_with(NOT_FOUND) {
-            return Some(Err(Refused::system_error(remark)));
+            return Some(Err(RequestError::system_error(remark)));
         }
     }
     None
@@ -223,7 +227,7 @@ async fn pass_on(broker: &State, request: &RemotingCommand) -> Option<Result<(),
 
 /// Keeps the reply in its topic. It has reached its producer, or not: a failure here changes nothing about that.
 fn store(
-    broker: &State,
+    broker: &BrokerState,
     from: SocketAddr,
     topic: &Topic,
     header: &SendMessageRequestHeader,

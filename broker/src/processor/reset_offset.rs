@@ -9,12 +9,12 @@ use std::sync::Arc;
 use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
-use protocol::json::{self, KeyStyle};
+use protocol::json::{self, QueueKeyStyle};
 use protocol::{LanguageCode, RemotingCommand, request_code, response_code};
-use store::Boundary;
+use store::BoundaryType;
 
-use super::answer::{Answer, Fields, Refused};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
+use crate::BrokerState;
 use crate::messaging::{leases, pull};
 use crate::topic::Topic;
 
@@ -24,12 +24,12 @@ pub(super) const VERSION_WITH_RESET: i32 = 28;
 const TO_THE_END: i64 = -1;
 
 /// Looks up offsets by time, so it may block.
-pub(crate) fn reset_offset(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn reset_offset(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let (topic_name, group) = (request.text("topic")?, request.text("group")?);
     let timestamp = request.number_or("timestamp", TO_THE_END);
     tracing::info!(topic = topic_name, group, timestamp, "reset offsets");
     let Some(topic) = broker.metadata.topics.get(topic_name) else {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("Topic {topic_name} does not exist"),
         ));
@@ -45,32 +45,32 @@ pub(crate) fn reset_offset(broker: &Arc<State>, request: &RemotingCommand) -> An
     Ok(
         RemotingCommand::response(response_code::SUCCESS).with_body(json::to_vec(
             &body,
-            KeyStyle::for_language(request.language),
+            QueueKeyStyle::for_language(request.language),
         )),
     )
 }
 
-type Targets = MessageQueueMap<i64>;
+type ResetOffsetTable = MessageQueueMap<i64>;
 
 fn on_the_server(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
     topic: &Topic,
     group: &str,
     timestamp: i64,
-) -> Result<Targets, Refused> {
+) -> Result<ResetOffsetTable, RequestError> {
     if broker.metadata.groups.find(group).is_none() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("Group {group} does not exist"),
         ));
     }
     let queue_id: i32 = request.number_or("queueId", -1);
     let offset: i64 = request.number_or("offset", -1);
-    let mut targets = Targets::default();
+    let mut targets = ResetOffsetTable::default();
     if queue_id >= 0 {
         if queue_id >= topic.config.read_queue_nums {
-            return Err(Refused::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "Queue {queue_id} of topic {} does not exist",
                 topic.name()
             )));
@@ -81,7 +81,7 @@ fn on_the_server(
                 broker.store.max_offset(topic.name(), queue_id),
             );
             if offset < min || offset > max + 1 {
-                return Err(Refused::system_error(format!(
+                return Err(RequestError::system_error(format!(
                     "Target offset {offset} not in consume queue range [{min}-{max}]"
                 )));
             }
@@ -99,7 +99,7 @@ fn on_the_server(
         }
     }
     if targets.is_empty() {
-        return Err(Refused::system_error("No queues to reset."));
+        return Err(RequestError::system_error("No queues to reset."));
     }
     for (queue, target) in targets.iter() {
         broker
@@ -113,17 +113,17 @@ fn on_the_server(
 }
 
 fn through_the_clients(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
     topic: &Topic,
     group: &str,
     timestamp: i64,
-) -> Result<Targets, Refused> {
+) -> Result<ResetOffsetTable, RequestError> {
     let force = request.flag("isForce");
-    let mut targets = Targets::default();
+    let mut targets = ResetOffsetTable::default();
     for queue_id in 0..topic.config.write_queue_nums {
         let Some(committed) = broker.metadata.offsets.query(group, topic.name(), queue_id) else {
-            return Err(Refused::system_error(format!(
+            return Err(RequestError::system_error(format!(
                 "THe consumer group <{group}> not exist"
             )));
         };
@@ -144,7 +144,7 @@ fn through_the_clients(
         .map(|members| members.members())
         .unwrap_or_default();
     if members.is_empty() {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::CONSUMER_NOT_ONLINE,
             format!(
                 "Consumer not online, so can not reset offset, Group: {group} Topic: {} Timestamp: {timestamp}",
@@ -156,7 +156,7 @@ fn through_the_clients(
         .iter()
         .find(|member| member.version < VERSION_WITH_RESET)
     {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "the client does not support this feature. version={}",
             old.version
         )));
@@ -175,7 +175,7 @@ fn through_the_clients(
 }
 
 /// C++ clients expect a list, all others a map keyed by queues.
-fn body_for(language: LanguageCode, targets: &Targets) -> Vec<u8> {
+fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
     if language == LanguageCode::Cpp {
         let entry = |(queue, offset): (&MessageQueue, &i64)| MessageQueueForC {
             broker_name: queue.broker_name.clone(),
@@ -186,26 +186,26 @@ fn body_for(language: LanguageCode, targets: &Targets) -> Vec<u8> {
         let body = ResetOffsetBodyForC {
             offset_table: targets.iter().map(entry).collect(),
         };
-        return json::to_vec(&body, KeyStyle::Escaped);
+        return json::to_vec(&body, QueueKeyStyle::Escaped);
     }
     json::to_vec(
         &ResetOffsetBody {
             offset_table: targets.clone(),
         },
-        KeyStyle::for_language(language),
+        QueueKeyStyle::for_language(language),
     )
 }
 
-fn queue(broker: &State, topic: &Topic, queue_id: i32) -> MessageQueue {
+fn queue(broker: &BrokerState, topic: &Topic, queue_id: i32) -> MessageQueue {
     MessageQueue::new(topic.name(), broker.node.name(), queue_id)
 }
 
-fn offset_by_time(broker: &State, topic: &str, queue_id: i32, timestamp: i64) -> i64 {
+fn offset_by_time(broker: &BrokerState, topic: &str, queue_id: i32, timestamp: i64) -> i64 {
     if timestamp < 0 {
         broker.store.max_offset(topic, queue_id)
     } else {
         broker
             .store
-            .offset_by_time(topic, queue_id, timestamp, Boundary::Lower)
+            .offset_by_time(topic, queue_id, timestamp, BoundaryType::Lower)
     }
 }

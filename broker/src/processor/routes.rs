@@ -1,5 +1,5 @@
 //! The table of administrative requests: which function serves a request, on which thread, and under which conditions.
-//! Sends and pulls are not in this table; `FrontDoor::request` matches them first.
+//! Sends and pulls are not in this table; `RequestDispatcher::request` matches them first.
 //!
 //! A new request needs a row here and a function in the file of its subject.
 
@@ -11,87 +11,96 @@ use std::sync::{Arc, LazyLock};
 use protocol::{RemotingCommand, request_code as code};
 use remoting::Connection;
 
-use super::access::{self, Needs};
-use super::answer::{Answer, Refused};
+use super::access::{self, RequiredPermission};
+use super::handler::{HandlerResult, RequestError};
 use super::{
     accounts, assignment, client_manage, cold_data, config, connections, consumer_manage,
-    consumption, dledger, for_slaves, groups, pop, query_message, recall, relay, reply,
-    reset_offset, runtime_info, send_back, topics, transaction, unread, upkeep, users,
+    consumption, dledger, groups, maintenance, pop, query_message, recall, relay, reply,
+    reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread, users,
 };
-use crate::State;
-use crate::access::Actions as A;
-use crate::context::Context;
+use crate::BrokerState;
+use crate::access::ActionSet as A;
+use crate::context::AdminContext;
 use crate::ha::peer;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::slave;
 
 /// An answer that is computed asynchronously.
-pub(super) type LaterAnswer = Pin<Box<dyn Future<Output = Answer> + Send>>;
+pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
 
 /// Where and how a request is served.
 #[derive(Clone, Copy)]
-pub(super) enum Serve {
+pub(super) enum RouteHandler {
     /// Directly on the connection's task. The function must not block.
-    Inline(fn(&Arc<State>, &RemotingCommand) -> Answer),
+    Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult),
     /// Like `Inline`, for requests about the connection itself.
-    Client(fn(&Arc<State>, &Arc<Connection>, &RemotingCommand) -> Answer),
+    Client(fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> HandlerResult),
     /// On a thread that may block, for functions that read or write files or wait for the log.
-    Blocking(fn(&Arc<State>, &RemotingCommand) -> Answer),
+    Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult),
     /// Like `Blocking`, for functions that need more of the broker than its state, for example the Raft group.
-    Commanding(fn(&Arc<Context>, &RemotingCommand) -> Answer),
+    Commanding(fn(&Arc<AdminContext>, &RemotingCommand) -> HandlerResult),
     /// Asks a client first.
-    Relay(fn(Arc<State>, SocketAddr, RemotingCommand) -> LaterAnswer),
+    Relay(fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> HandlerFuture),
 }
 
 /// A request code and how it is served.
-pub(super) struct Route {
+pub(super) struct RequestRoute {
     code: i32,
-    pub(super) serve: Serve,
+    pub(super) serve: RouteHandler,
     /// Whether only a master serves the request.
     pub(super) on_master: bool,
     /// Whether a successful answer promises that a topic or group exists or is deleted. Such an answer waits until the
     /// change is on disk, or committed by a dledger group, and until the name servers know it. Upstream does the same:
     /// a consumer asks for the route of its retry topic right after its heartbeat.
-    pub(super) settles: bool,
+    pub(super) wait_for_metadata: bool,
     /// Who may send the request, if access control is on.
-    needs: Needs,
+    needs: RequiredPermission,
 }
 
-impl Route {
-    const fn new(code: i32, serve: Serve) -> Self {
+impl RequestRoute {
+    const fn new(code: i32, serve: RouteHandler) -> Self {
         Self {
             code,
             serve,
             on_master: false,
-            settles: false,
-            needs: Needs::SUPER_USER,
+            wait_for_metadata: false,
+            needs: RequiredPermission::SUPER_USER,
         }
     }
 
-    const fn inline(code: i32, serve: fn(&Arc<State>, &RemotingCommand) -> Answer) -> Self {
-        Self::new(code, Serve::Inline(serve))
+    const fn inline(
+        code: i32,
+        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult,
+    ) -> Self {
+        Self::new(code, RouteHandler::Inline(serve))
     }
 
     const fn client(
         code: i32,
-        serve: fn(&Arc<State>, &Arc<Connection>, &RemotingCommand) -> Answer,
+        serve: fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> HandlerResult,
     ) -> Self {
-        Self::new(code, Serve::Client(serve))
+        Self::new(code, RouteHandler::Client(serve))
     }
 
-    const fn blocking(code: i32, serve: fn(&Arc<State>, &RemotingCommand) -> Answer) -> Self {
-        Self::new(code, Serve::Blocking(serve))
+    const fn blocking(
+        code: i32,
+        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult,
+    ) -> Self {
+        Self::new(code, RouteHandler::Blocking(serve))
     }
 
-    const fn commanding(code: i32, serve: fn(&Arc<Context>, &RemotingCommand) -> Answer) -> Self {
-        Self::new(code, Serve::Commanding(serve))
+    const fn commanding(
+        code: i32,
+        serve: fn(&Arc<AdminContext>, &RemotingCommand) -> HandlerResult,
+    ) -> Self {
+        Self::new(code, RouteHandler::Commanding(serve))
     }
 
     const fn relay(
         code: i32,
-        ask: fn(Arc<State>, SocketAddr, RemotingCommand) -> LaterAnswer,
+        ask: fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> HandlerFuture,
     ) -> Self {
-        Self::new(code, Serve::Relay(ask))
+        Self::new(code, RouteHandler::Relay(ask))
     }
 
     const fn on_master(self) -> Self {
@@ -101,426 +110,435 @@ impl Route {
         }
     }
 
-    const fn settles(self) -> Self {
+    const fn wait_for_metadata(self) -> Self {
         Self {
-            settles: true,
+            wait_for_metadata: true,
             ..self
         }
     }
 
-    const fn needs(self, needs: Needs) -> Self {
+    const fn needs(self, needs: RequiredPermission) -> Self {
         Self { needs, ..self }
     }
 
     /// Finds the row of a request code.
     pub(super) fn of(code: i32) -> Option<&'static Self> {
-        static BY_CODE: LazyLock<HashMap<i32, &'static Route>> =
+        static BY_CODE: LazyLock<HashMap<i32, &'static RequestRoute>> =
             LazyLock::new(|| ROUTES.iter().map(|route| (route.code, route)).collect());
         BY_CODE.get(&code).copied()
     }
 
     /// Refuses a change on a slave, because the next copy of the master's tables would overwrite it. The error names
     /// the master.
-    pub(super) fn check(&self, broker: &State) -> Result<(), Refused> {
-        let role = broker.node.role.now();
+    pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
+        let role = broker.node.role.current();
         match role.role {
             _ if !self.on_master => Ok(()),
-            Role::Master => Ok(()),
-            Role::Slave => {
+            ReplicaRole::Master => Ok(()),
+            ReplicaRole::Slave => {
                 let master = role.master.address.as_deref();
                 let master = master.map_or_else(String::new, |address| format!(" ({address})"));
-                Err(Refused::system_error(format!(
+                Err(RequestError::system_error(format!(
                     "this broker is a slave: topics and groups are changed on its master{master}, from which it copies them"
                 )))
             }
-            Role::Undecided => {
+            ReplicaRole::Undecided => {
                 let (code, remark) = broker.not_master();
-                Err(Refused::new(code, remark))
+                Err(RequestError::new(code, remark))
             }
         }
     }
 }
 
-const ROUTES: &[Route] = &[
-    Route::blocking(code::QUERY_MESSAGE, query_message::query_message)
-        .needs(Needs::topic(A::SUB.or(A::GET))),
-    Route::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
-        .needs(Needs::topic(A::GET)),
-    Route::blocking(
+const ROUTES: &[RequestRoute] = &[
+    RequestRoute::blocking(code::QUERY_MESSAGE, query_message::query_message)
+        .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
+    RequestRoute::blocking(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::blocking(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     )
-    .needs(Needs::group(A::SUB)),
-    Route::blocking(
+    .needs(RequiredPermission::group(A::SUB)),
+    RequestRoute::blocking(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
     )
     .on_master()
-    .needs(Needs::topic(A::UPDATE)),
-    Route::client(code::HEART_BEAT, client_manage::heartbeat)
-        .settles()
-        .needs(Needs::both(A::SUB).in_body(access::of_heartbeat)),
-    Route::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
-        .needs(Needs::group(A::SUB).if_named()),
-    Route::inline(
+    .needs(RequiredPermission::topic(A::UPDATE)),
+    RequestRoute::client(code::HEART_BEAT, client_manage::heartbeat)
+        .wait_for_metadata()
+        .needs(RequiredPermission::both(A::SUB).in_body(access::of_heartbeat)),
+    RequestRoute::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
+        .needs(RequiredPermission::group(A::SUB).if_named()),
+    RequestRoute::inline(
         code::CHECK_CLIENT_CONFIG,
         client_manage::check_client_config,
     )
-    .needs(Needs::ACCOUNT),
-    Route::inline(
+    .needs(RequiredPermission::ACCOUNT),
+    RequestRoute::inline(
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
-    .needs(Needs::group(A::SUB.or(A::GET))),
-    Route::blocking(
+    .needs(RequiredPermission::group(A::SUB.or(A::GET))),
+    RequestRoute::blocking(
         code::QUERY_CONSUMER_OFFSET,
         consumer_manage::query_consumer_offset,
     )
-    .needs(Needs::both(A::SUB.or(A::GET))),
-    Route::inline(
+    .needs(RequiredPermission::both(A::SUB.or(A::GET))),
+    RequestRoute::inline(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
-    .needs(Needs::both(A::SUB.or(A::UPDATE))),
-    Route::blocking(
+    .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
+    RequestRoute::blocking(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
-    .needs(Needs::topic(A::GET)),
-    Route::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
-        .needs(Needs::topic(A::GET)),
-    Route::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
-        .needs(Needs::topic(A::GET)),
-    Route::blocking(
+    .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::blocking(
         code::GET_EARLIEST_MSG_STORETIME,
         consumer_manage::get_earliest_msg_storetime,
     )
-    .needs(Needs::topic(A::GET)),
-    Route::inline(code::LOCK_BATCH_MQ, consumer_manage::lock_batch_mq)
-        .needs(Needs::both(A::SUB).in_body(access::of_lock)),
-    Route::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
-        .needs(Needs::both(A::SUB).in_body(access::of_lock)),
-    Route::inline(
+    .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(code::LOCK_BATCH_MQ, consumer_manage::lock_batch_mq)
+        .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
+    RequestRoute::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
+        .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
+    RequestRoute::inline(
         code::UPDATE_AND_CREATE_TOPIC,
         topics::update_and_create_topic,
     )
     .on_master()
-    .settles()
-    .needs(Needs::topic(A::CREATE).administered()),
-    Route::inline(
+    .wait_for_metadata()
+    .needs(RequiredPermission::topic(A::CREATE).admin_only()),
+    RequestRoute::inline(
         code::UPDATE_AND_CREATE_TOPIC_LIST,
         topics::update_and_create_topic_list,
     )
     .on_master()
-    .settles()
+    .wait_for_metadata()
     .needs(
-        Needs::topic(A::CREATE)
+        RequiredPermission::topic(A::CREATE)
             .in_body(access::of_topics)
-            .administered(),
+            .admin_only(),
     ),
-    Route::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
-        .needs(Needs::topic(A::DELETE).administered()),
-    Route::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
-        .needs(Needs::topic(A::LIST)),
-    Route::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config).needs(Needs::topic(A::GET)),
-    Route::inline(
+    RequestRoute::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
+        .needs(RequiredPermission::topic(A::DELETE).admin_only()),
+    RequestRoute::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
+        .needs(RequiredPermission::topic(A::LIST)),
+    RequestRoute::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(
         code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
         topics::get_system_topic_list,
     )
-    .needs(Needs::cluster(A::GET)),
-    Route::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
-        .needs(Needs::topic(A::GET)),
-    Route::blocking(code::CLEAN_UNUSED_TOPIC, upkeep::clean_unused_topic)
-        .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
+        .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
+        .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
         groups::update_and_create_subscription_group,
     )
     .on_master()
-    .settles()
+    .wait_for_metadata()
     .needs(
-        Needs::group(A::CREATE)
+        RequiredPermission::group(A::CREATE)
             .in_body(access::of_group)
-            .administered(),
+            .admin_only(),
     ),
-    Route::inline(
+    RequestRoute::inline(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST,
         groups::update_and_create_subscription_group_list,
     )
     .on_master()
-    .settles()
+    .wait_for_metadata()
     .needs(
-        Needs::group(A::CREATE)
+        RequiredPermission::group(A::CREATE)
             .in_body(access::of_groups)
-            .administered(),
+            .admin_only(),
     ),
-    Route::inline(
+    RequestRoute::inline(
         code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_all_subscription_group,
     ),
-    Route::inline(
+    RequestRoute::inline(
         code::GET_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_subscription_group,
     )
-    .needs(Needs::group(A::GET)),
-    Route::blocking(
+    .needs(RequiredPermission::group(A::GET)),
+    RequestRoute::blocking(
         code::DELETE_SUBSCRIPTIONGROUP,
         groups::delete_subscription_group,
     )
     .on_master()
-    .settles()
-    .needs(Needs::group(A::DELETE).administered()),
-    Route::inline(
+    .wait_for_metadata()
+    .needs(RequiredPermission::group(A::DELETE).admin_only()),
+    RequestRoute::inline(
         code::GET_CONSUMER_CONNECTION_LIST,
         connections::get_consumer_connection_list,
     )
-    .needs(Needs::group(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::group(A::GET)),
+    RequestRoute::inline(
         code::GET_PRODUCER_CONNECTION_LIST,
         connections::get_producer_connection_list,
     )
-    .needs(Needs::cluster(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::inline(
         code::GET_ALL_PRODUCER_INFO,
         connections::get_all_producer_info,
     )
-    .needs(Needs::cluster(A::GET)),
-    Route::blocking(code::GET_CONSUME_STATS, consumption::get_consume_stats)
-        .needs(Needs::both(A::GET)),
-    Route::blocking(
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::blocking(code::GET_CONSUME_STATS, consumption::get_consume_stats)
+        .needs(RequiredPermission::both(A::GET)),
+    RequestRoute::blocking(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
     )
-    .needs(Needs::cluster(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::inline(
         code::QUERY_TOPIC_CONSUME_BY_WHO,
         consumption::query_topic_consume_by_who,
     )
-    .needs(Needs::topic(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(
         code::QUERY_TOPICS_BY_CONSUMER,
         consumption::query_topics_by_consumer,
     )
-    .needs(Needs::group(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::group(A::GET)),
+    RequestRoute::inline(
         code::QUERY_SUBSCRIPTION_BY_CONSUMER,
         consumption::query_subscription_by_consumer,
     )
-    .needs(Needs::both(A::GET)),
-    Route::blocking(
+    .needs(RequiredPermission::both(A::GET)),
+    RequestRoute::blocking(
         code::QUERY_CONSUME_TIME_SPAN,
         consumption::query_consume_time_span,
     )
-    .needs(Needs::both(A::GET)),
-    Route::inline(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
-        .needs(Needs::both(A::UPDATE)),
-    Route::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
-        .needs(Needs::both(A::GET)),
-    Route::blocking(
+    .needs(RequiredPermission::both(A::GET)),
+    RequestRoute::inline(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
+        .needs(RequiredPermission::both(A::UPDATE)),
+    RequestRoute::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
+        .needs(RequiredPermission::both(A::GET)),
+    RequestRoute::blocking(
         code::INVOKE_BROKER_TO_RESET_OFFSET,
         reset_offset::reset_offset,
     )
-    .needs(Needs::both(A::UPDATE)),
-    Route::blocking(
+    .needs(RequiredPermission::both(A::UPDATE)),
+    RequestRoute::blocking(
         code::QUERY_CORRECTION_OFFSET,
         consumption::query_correction_offset,
     )
-    .needs(Needs::topic(A::GET)),
-    Route::inline(
+    .needs(RequiredPermission::topic(A::GET)),
+    RequestRoute::inline(
         code::UPDATE_AND_GET_GROUP_FORBIDDEN,
         groups::update_and_get_group_forbidden,
     )
     .on_master()
-    .settles()
-    .needs(Needs::both(A::UPDATE)),
-    Route::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
+    .wait_for_metadata()
+    .needs(RequiredPermission::both(A::UPDATE)),
+    RequestRoute::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .needs(Needs::topic(A::PUB).for_users()),
-    Route::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
+    .needs(RequiredPermission::topic(A::PUB).for_users()),
+    RequestRoute::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
-    .needs(Needs::topic(A::PUB).for_users()),
-    Route::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
+    .needs(RequiredPermission::topic(A::PUB).for_users()),
+    RequestRoute::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
     })
-    .needs(Needs::both(A::GET)),
-    Route::relay(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
+    .needs(RequiredPermission::both(A::GET)),
+    RequestRoute::relay(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
         Box::pin(relay::get_consumer_running_info(b, r))
     })
-    .needs(Needs::group(A::GET)),
-    Route::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, _, r| {
+    .needs(RequiredPermission::group(A::GET)),
+    RequestRoute::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, _, r| {
         Box::pin(relay::consume_message_directly(b, r))
     })
-    .needs(Needs::both(A::SUB).if_named()),
-    Route::commanding(
+    .needs(RequiredPermission::both(A::SUB).if_named()),
+    RequestRoute::commanding(
         code::GET_BROKER_RUNTIME_INFO,
         runtime_info::get_broker_runtime_info,
     )
-    .needs(Needs::cluster(A::GET)),
-    Route::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::blocking(code::GET_UNREAD_MESSAGES, unread::get_unread_messages)
         .on_master()
-        .needs(Needs::cluster(A::GET)),
-    Route::inline(code::VIEW_BROKER_STATS_DATA, upkeep::view_broker_stats_data)
-        .needs(Needs::cluster(A::GET)),
-    Route::inline(code::GET_BROKER_CONFIG, config::get_broker_config).needs(Needs::cluster(A::GET)),
-    Route::blocking(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
-        .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::inline(code::GET_BROKER_HA_STATUS, for_slaves::get_broker_ha_status)
-        .needs(Needs::cluster(A::GET)),
-    Route::blocking(
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::inline(
+        code::VIEW_BROKER_STATS_DATA,
+        maintenance::view_broker_stats_data,
+    )
+    .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::blocking(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
+        .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::inline(code::GET_BROKER_HA_STATUS, slave_sync::get_broker_ha_status)
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::blocking(
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
-        upkeep::clean_expired_consume_queue,
+        maintenance::clean_expired_consume_queue,
     )
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::blocking(
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::blocking(
         code::DELETE_EXPIRED_COMMITLOG,
-        upkeep::delete_expired_commit_log,
+        maintenance::delete_expired_commit_log,
     )
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(peer::HA_PEER_INFO, |broker, request| {
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(peer::HA_PEER_INFO, |broker, request| {
         Ok(peer::get_peer_info(broker, request))
     })
-    .needs(Needs::BROKER),
-    Route::inline(peer::HA_FOLLOW, |broker, request| {
+    .needs(RequiredPermission::BROKER),
+    RequestRoute::inline(peer::HA_FOLLOW, |broker, request| {
         Ok(peer::follow(broker, request))
     })
-    .needs(Needs::BROKER),
-    Route::blocking(peer::HA_CHECKSUMS, |broker, request| {
+    .needs(RequiredPermission::BROKER),
+    RequestRoute::blocking(peer::HA_CHECKSUMS, |broker, request| {
         Ok(peer::get_checksums(broker, request))
     })
-    .needs(Needs::BROKER),
-    Route::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
+    .needs(RequiredPermission::BROKER),
+    RequestRoute::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {
         Ok(peer::exchange_ha_info(broker, request))
     })
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(
         code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG,
         cold_data::update_group_config,
     )
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(
         code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG,
         cold_data::remove_group_config,
     )
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
-        .needs(Needs::cluster(A::GET)),
-    Route::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
-        .needs(Needs::cluster(A::UPDATE)),
-    Route::commanding(code::DLEDGER_STATUS, dledger::get_status).needs(Needs::cluster(A::GET)),
-    Route::commanding(
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
+        .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::commanding(code::DLEDGER_STATUS, dledger::get_status)
+        .needs(RequiredPermission::cluster(A::GET)),
+    RequestRoute::commanding(
         code::DLEDGER_TRANSFER_LEADERSHIP,
         dledger::transfer_leadership,
     )
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::commanding(code::DLEDGER_ADD_MEMBER, dledger::add_member)
-        .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::commanding(code::DLEDGER_REMOVE_MEMBER, dledger::remove_member)
-        .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::commanding(code::DLEDGER_ADD_MEMBER, dledger::add_member)
+        .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::commanding(code::DLEDGER_REMOVE_MEMBER, dledger::remove_member)
+        .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::inline(
         code::GET_ALL_CONSUMER_OFFSET,
-        for_slaves::get_all_consumer_offset,
+        slave_sync::get_all_consumer_offset,
     ),
-    Route::inline(code::GET_ALL_DELAY_OFFSET, for_slaves::get_all_delay_offset),
-    Route::inline(
+    RequestRoute::inline(code::GET_ALL_DELAY_OFFSET, slave_sync::get_all_delay_offset),
+    RequestRoute::inline(
         code::GET_TIMER_CHECK_POINT,
-        for_slaves::get_timer_check_point,
+        slave_sync::get_timer_check_point,
     ),
-    Route::blocking(code::GET_TIMER_METRICS, for_slaves::get_timer_metrics),
-    Route::relay(code::RECALL_MESSAGE, |b, _, r| {
+    RequestRoute::blocking(code::GET_TIMER_METRICS, slave_sync::get_timer_metrics),
+    RequestRoute::relay(code::RECALL_MESSAGE, |b, _, r| {
         Box::pin(recall::recall_message(b, r))
     })
-    .needs(Needs::topic(A::PUB)),
-    Route::inline(
+    .needs(RequiredPermission::topic(A::PUB)),
+    RequestRoute::inline(
         code::NOTIFY_MIN_BROKER_ID_CHANGE,
-        for_slaves::notify_min_broker_id_change,
+        slave_sync::notify_min_broker_id_change,
     )
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::inline(
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::inline(
         code::GET_ALL_MESSAGE_REQUEST_MODE,
-        for_slaves::get_all_message_request_mode,
+        slave_sync::get_all_message_request_mode,
     ),
-    Route::blocking(code::UPDATE_AND_CREATE_ACL_CONFIG, accounts::update_account)
-        .needs(Needs::SUPER_USER.administered()),
-    Route::blocking(code::DELETE_ACL_CONFIG, accounts::delete_account)
-        .needs(Needs::SUPER_USER.administered()),
-    Route::blocking(
+    RequestRoute::blocking(code::UPDATE_AND_CREATE_ACL_CONFIG, accounts::update_account)
+        .needs(RequiredPermission::SUPER_USER.admin_only()),
+    RequestRoute::blocking(code::DELETE_ACL_CONFIG, accounts::delete_account)
+        .needs(RequiredPermission::SUPER_USER.admin_only()),
+    RequestRoute::blocking(
         code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG,
         accounts::update_white_list,
     )
-    .needs(Needs::SUPER_USER.administered()),
-    Route::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
-    Route::relay(code::AUTH_CREATE_USER, |b, from, r| {
+    .needs(RequiredPermission::SUPER_USER.admin_only()),
+    RequestRoute::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
+    RequestRoute::relay(code::AUTH_CREATE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::create_user))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::relay(code::AUTH_UPDATE_USER, |b, from, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::relay(code::AUTH_UPDATE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::update_user))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::relay(code::AUTH_DELETE_USER, |b, from, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::relay(code::AUTH_DELETE_USER, |b, from, r| {
         Box::pin(users::change(b, from, r, users::delete_user))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::blocking(code::AUTH_GET_USER, users::get_user)
-        .needs(Needs::cluster(A::GET).administered()),
-    Route::blocking(code::AUTH_LIST_USER, users::list_users)
-        .needs(Needs::cluster(A::GET).administered()),
-    Route::relay(code::AUTH_CREATE_ACL, |b, from, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::blocking(code::AUTH_GET_USER, users::get_user)
+        .needs(RequiredPermission::cluster(A::GET).admin_only()),
+    RequestRoute::blocking(code::AUTH_LIST_USER, users::list_users)
+        .needs(RequiredPermission::cluster(A::GET).admin_only()),
+    RequestRoute::relay(code::AUTH_CREATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::grant))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::grant))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::relay(code::AUTH_DELETE_ACL, |b, from, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::relay(code::AUTH_DELETE_ACL, |b, from, r| {
         Box::pin(users::change(b, from, r, users::revoke))
     })
-    .needs(Needs::cluster(A::UPDATE).administered()),
-    Route::blocking(code::AUTH_GET_ACL, users::get_acl)
-        .needs(Needs::cluster(A::GET).administered()),
-    Route::blocking(code::AUTH_LIST_ACL, users::list_acls)
-        .needs(Needs::cluster(A::GET).administered()),
-    Route::blocking(slave::ALL_USERS, users::all_for_slaves).needs(Needs::BROKER),
-    Route::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestRoute::blocking(code::AUTH_GET_ACL, users::get_acl)
+        .needs(RequiredPermission::cluster(A::GET).admin_only()),
+    RequestRoute::blocking(code::AUTH_LIST_ACL, users::list_acls)
+        .needs(RequiredPermission::cluster(A::GET).admin_only()),
+    RequestRoute::blocking(slave::ALL_USERS, users::all_for_slaves)
+        .needs(RequiredPermission::BROKER),
+    RequestRoute::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
-    .needs(Needs::ACCOUNT),
-    Route::inline(
+    .needs(RequiredPermission::ACCOUNT),
+    RequestRoute::inline(
         code::SET_MESSAGE_REQUEST_MODE,
         assignment::set_message_request_mode,
     )
     .on_master()
-    .needs(Needs::cluster(A::UPDATE)),
-    Route::blocking(code::PEEK_MESSAGE, pop::peek_message).needs(Needs::both(A::SUB)),
-    Route::relay(code::NOTIFICATION, |b, _, r| {
+    .needs(RequiredPermission::cluster(A::UPDATE)),
+    RequestRoute::blocking(code::PEEK_MESSAGE, pop::peek_message)
+        .needs(RequiredPermission::both(A::SUB)),
+    RequestRoute::relay(code::NOTIFICATION, |b, _, r| {
         Box::pin(pop::notification(b, r))
     })
-    .needs(Needs::both(A::SUB)),
-    Route::inline(code::POLLING_INFO, pop::polling_info).needs(Needs::both(A::GET)),
+    .needs(RequiredPermission::both(A::SUB)),
+    RequestRoute::inline(code::POLLING_INFO, pop::polling_info)
+        .needs(RequiredPermission::both(A::GET)),
 ];
 
-/// What the request with this code needs, if access control is on. `FrontDoor::request` serves the first ones itself.
-pub(super) fn needs(request: i32) -> Needs {
+/// What the request with this code needs, if access control is on. `RequestDispatcher::request` serves the first ones itself.
+pub(super) fn needs(request: i32) -> RequiredPermission {
     match request {
         code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
-            Needs::topic(A::PUB)
+            RequiredPermission::topic(A::PUB)
         }
         code::PULL_MESSAGE
         | code::LITE_PULL_MESSAGE
         | code::POP_MESSAGE
         | code::ACK_MESSAGE
-        | code::CHANGE_MESSAGE_INVISIBLETIME => Needs::both(A::SUB),
-        code::BATCH_ACK_MESSAGE => Needs::both(A::SUB).in_body(access::of_batch_ack),
+        | code::CHANGE_MESSAGE_INVISIBLETIME => RequiredPermission::both(A::SUB),
+        code::BATCH_ACK_MESSAGE => RequiredPermission::both(A::SUB).in_body(access::of_batch_ack),
         // Clients of 4.x do not name the topic.
-        code::END_TRANSACTION => Needs::topic(A::PUB).if_named(),
-        _ => Route::of(request).map_or(Needs::ACCOUNT, |route| route.needs),
+        code::END_TRANSACTION => RequiredPermission::topic(A::PUB).if_named(),
+        _ => RequestRoute::of(request).map_or(RequiredPermission::ACCOUNT, |route| route.needs),
     }
 }
 
-/// The codes that `FrontDoor::request` serves without a row here.
+/// The codes that `RequestDispatcher::request` serves without a row here.
 pub const SERVED_DIRECTLY: [i32; 10] = [
     code::SEND_MESSAGE,
     code::SEND_MESSAGE_V2,
@@ -562,9 +580,9 @@ mod tests {
 
     use super::*;
     use crate::access::users::User;
-    use crate::agreement::OwnFiles;
-    use crate::config::Authentication;
-    use crate::config_file::Saver;
+    use crate::committer::LocalFileCommitter;
+    use crate::config::AuthSettings;
+    use crate::config_file::ConfigFileWriter;
     use crate::users::UserManager;
 
     /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on the topic is needed,
@@ -636,7 +654,7 @@ mod tests {
 
     /// Whether a request is served, from a user with this password; without a name it is not signed.
     fn decide(
-        guard: &access::Guard,
+        guard: &access::Authorizer,
         user: &str,
         password: &str,
         mut command: RemotingCommand,
@@ -653,14 +671,14 @@ mod tests {
         }
         let frame = command.to_frame();
         let (kind, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
-        let request = remoting::Request {
+        let request = remoting::RequestView {
             header: protocol::HeaderView::parse(kind, header).unwrap(),
             body,
             serialize_type: kind,
             frame_len: frame.len(),
             received: std::time::Instant::now(),
         };
-        let mut permitted = access::Permitted::default();
+        let mut permitted = access::CachedSendPermission::default();
         // The second decision may use what was remembered of the first.
         let mut check = || {
             let permitted = &mut permitted;
@@ -740,17 +758,17 @@ mod tests {
             user.granted(&acl.policies).unwrap()
         }));
         let folder = tempfile::tempdir().unwrap();
-        let saver = Arc::new(Saver::start().unwrap());
-        let settings = Authentication {
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
+        let settings = AuthSettings {
             users,
             authorizes: true,
-            ..Authentication::default()
+            ..AuthSettings::default()
         };
         let path = folder.path().join("users.json");
-        let files = Arc::new(OwnFiles::new(Arc::clone(&saver)));
+        let files = Arc::new(LocalFileCommitter::new(Arc::clone(&saver)));
         let clock = Arc::new(store::SystemClock);
         let users = UserManager::load(path, settings, saver, clock, files).unwrap();
-        let guard = access::Guard::Users(Arc::new(users), requests::CLUSTER.into());
+        let guard = access::Authorizer::Users(Arc::new(users), requests::CLUSTER.into());
 
         let mut lines = recorded.lines();
         assert_eq!(lines.next(), Some(&*requests::title()));
@@ -780,7 +798,7 @@ mod tests {
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
         std::fs::write(folder.path().join("plain_acl.yml"), accounts).unwrap();
         let acl = crate::access::plain::PlainAcl::open(folder.path()).unwrap();
-        let guard = access::Guard::Plain(Arc::new(acl));
+        let guard = access::Authorizer::Plain(Arc::new(acl));
         let left_out = NOT_SERVED.iter().map(|(code, _)| *code);
         for request in served().chain(SERVED_DIRECTLY).chain(left_out) {
             let needed = NEEDED.iter().find(|(code, _)| *code == request);

@@ -8,9 +8,9 @@ use std::time::Duration;
 use protocol::body::KVTable;
 use protocol::{RemotingCommand, VERSION};
 
-use super::answer::{Answer, ok_json};
-use crate::context::Context;
-use crate::metrics::Latency;
+use super::handler::{HandlerResult, ok_json};
+use crate::context::AdminContext;
+use crate::metrics::LatencyHistogram;
 
 /// Name of the version in [`VERSION`], as tools print it.
 const VERSION_DESC: &str = "V4_9_8";
@@ -46,32 +46,28 @@ const ZEROS: [&str; 15] = [
 const NO_TRANSIENT_POOL: &str = "2147483647";
 
 pub(crate) fn get_broker_runtime_info(
-    context: &Arc<Context>,
+    context: &Arc<AdminContext>,
     _request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     ok_json(&KVTable {
         table: table(context),
     })
 }
 
-fn table(context: &Context) -> BTreeMap<String, String> {
+fn table(context: &AdminContext) -> BTreeMap<String, String> {
     let broker = &context.state;
     let mut table = BTreeMap::new();
     let mut put = |key: &str, value: String| {
         table.insert(key.to_owned(), value);
     };
-    let (stats, store, figures) = (
-        &broker.node.stats,
-        &broker.store,
-        broker.store.runtime_figures(),
-    );
+    let (stats, store, figures) = (&broker.node.stats, &broker.store, broker.store.stats());
     for key in ZEROS {
         put(key, "0".to_owned());
     }
     for (key, capacity) in CAPACITIES {
         put(key, capacity.to_owned());
     }
-    let (seconds, messages) = broker.timers.behind();
+    let (seconds, messages) = broker.timers.delivery_lag();
     put("timerReadBehind", seconds.to_string());
     put("timerOffsetBehind", messages.to_string());
     put("timerEnqueueTps", "0.0".to_owned());
@@ -90,11 +86,11 @@ fn table(context: &Context) -> BTreeMap<String, String> {
     );
     put("brokerVersion", VERSION.to_string());
     put("brokerVersionDesc", VERSION_DESC.to_owned());
-    let is_active = broker.node.is_master() || broker.acting.acts();
+    let is_active = broker.node.is_master() || broker.acting.is_acting();
     put("brokerActive", is_active.to_string());
 
     // Our own key: the text of `/readyz`, for tools that cannot reach the HTTP port.
-    if let Err(reason) = remoting::http::Health::ready(&*context.status) {
+    if let Err(reason) = remoting::http::HealthCheck::ready(&*context.status) {
         put("notReady", reason);
     }
     if let Some(group) = context.group.get() {
@@ -142,7 +138,7 @@ fn table(context: &Context) -> BTreeMap<String, String> {
         stats.get_time_max_ms().to_string(),
     );
 
-    let mornings = stats.mornings();
+    let mornings = stats.midnight_totals();
     put(
         "msgPutTotalYesterdayMorning",
         mornings.put_yesterday.to_string(),
@@ -160,7 +156,7 @@ fn table(context: &Context) -> BTreeMap<String, String> {
     put(
         &format!(
             "commitLogDiskRatio_{}",
-            broker.node.settings.commit_log_folder().display()
+            broker.node.settings.commit_log_dir().display()
         ),
         commit_log_ratio.clone(),
     );
@@ -232,7 +228,7 @@ const PUT_TIME_CLASSES: [(&str, u64); 13] = [
     ("[10s~]", u64::MAX),
 ];
 
-fn put_time_distribution(latency: &Latency) -> String {
+fn put_time_distribution(latency: &LatencyHistogram) -> String {
     let mut out = String::new();
     let mut from = 0;
     for (name, to) in PUT_TIME_CLASSES {
@@ -275,7 +271,7 @@ mod tests {
 
     #[test]
     fn put_times_fall_into_their_classes() {
-        let latency = Latency::default();
+        let latency = LatencyHistogram::default();
         for _ in 0..98 {
             latency.record(Duration::from_micros(300));
         }

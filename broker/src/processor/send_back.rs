@@ -6,10 +6,10 @@ use std::sync::Arc;
 use protocol::message::{RecordView, find_property, property};
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, ok};
-use crate::State;
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use crate::BrokerState;
 use crate::messaging::inner::{self, InnerMessage};
-use crate::messaging::retries::properties_on_the_way_back;
+use crate::messaging::retries::retry_properties;
 use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, SCHEDULE_TOPIC, perm};
 
 /// From this client version on, the request's own `maxReconsumeTimes` is used (V3_4_9).
@@ -20,12 +20,15 @@ const DLQ_QUEUES: i32 = 1;
 const FIRST_RETRY_LEVEL: i32 = 3;
 
 /// Reads the record, so it may block.
-pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn consumer_send_msg_back(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let group_name = request.text("group")?;
     let offset = request.number::<i64>("offset")?;
     if !broker.node.is_master() {
         // The consumer then sends the message to its retry topic itself.
-        return Err(Refused::system_error(broker.not_master().1));
+        return Err(RequestError::system_error(broker.not_master().1));
     }
     let config = broker.node.config();
     let Some(group) = broker
@@ -33,13 +36,13 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
         .groups
         .find_or_create(group_name, config.auto_create_subscription_group)
     else {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("subscription group not exist, {group_name}"),
         ));
     };
     if !perm::is_writable(config.broker_permission) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_PERMISSION,
             format!(
                 "the broker[{}] sending message is forbidden",
@@ -59,7 +62,7 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
         unit,
     )?;
     if !perm::is_writable(target.config.perm) {
-        return Err(Refused::new(
+        return Err(RequestError::new(
             response_code::NO_PERMISSION,
             format!("the topic[{retry_topic}] sending message is forbidden"),
         ));
@@ -71,7 +74,7 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
         .as_ref()
         .and_then(|bytes| RecordView::parse(bytes).ok());
     let Some(record) = record else {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "look message by offset failed, {offset}"
         )));
     };
@@ -97,7 +100,7 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
             unit,
         )?;
     }
-    if !target.is_announced() && !broker.metadata.agreement.is_shared() {
+    if !target.is_registered() && !broker.metadata.agreement.is_shared() {
         // The topic may be new. It must be on disk before a message is stored in it, or the broker would not know the
         // topic after a crash.
         broker.metadata.saver.flush();
@@ -110,7 +113,7 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
             .min(target.config.write_queue_nums.max(1))
     });
 
-    let properties = properties_on_the_way_back(&record, delay);
+    let properties = retry_properties(&record, delay);
     let message = InnerMessage {
         topic: &target,
         queue_id,
@@ -126,7 +129,7 @@ pub(crate) fn consumer_send_msg_back(broker: &Arc<State>, request: &RemotingComm
     };
     let appended = inner::put_message(broker, &message).map_err(|error| {
         broker.node.stats.put_failed();
-        Refused::system_error(error.to_string())
+        RequestError::system_error(error.to_string())
     })?;
     let stored_under = if delay > 0 {
         SCHEDULE_TOPIC

@@ -10,14 +10,16 @@ use bytes::BytesMut;
 use protocol::request_code;
 use protocol::send::SendHeader;
 use remoting::Connection;
-use remoting::server::Request;
+use remoting::server::RequestView;
 
-use super::answer::Refused;
-use super::{Local, pop};
-use crate::State;
-use crate::ack::{Level, Pending, Said, SendAnswer};
-use crate::messaging::put::{Destination, Putter, Sent, Stored, Ticket};
-use crate::messaging::turn::{self, Round};
+use super::handler::RequestError;
+use super::{ConnectionState, pop};
+use crate::BrokerState;
+use crate::ack::{AckLevel, AckPayload, PendingAck, SendAck};
+use crate::messaging::group_commit::{self, AckWriter};
+use crate::messaging::put::{
+    AppendedMessage, MessageAppender, MessageHandle, ProducerRequest, ResolvedTopic,
+};
 use crate::topic::Topic;
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
@@ -25,10 +27,10 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 
 /// Checks one message and appends it. [`finish`] sends its answer.
 pub(super) fn send(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut Local,
-    request: &Request<'_>,
+    local: &mut ConnectionState,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
     // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would change their
@@ -38,16 +40,16 @@ pub(super) fn send(
         .topics
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
-    let era = broker.acks.era();
-    let putter = Putter {
+    let era = broker.acks.epoch();
+    let putter = MessageAppender {
         broker,
         config: &config,
         table: &table,
     };
     let stored = SendHeader::parse(&request.header)
-        .map_err(Refused::from)
+        .map_err(RequestError::from)
         .and_then(|header| {
-            let sent = Sent {
+            let sent = ProducerRequest {
                 header: &header,
                 body: request.body,
                 batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
@@ -60,10 +62,10 @@ pub(super) fn send(
     let mut created = false;
     match stored {
         Ok(stored) => {
-            created = matches!(stored.topic, Destination::Made(_));
+            created = matches!(stored.topic, ResolvedTopic::Made(_));
             local.driven = true;
             if !request.header.is_oneway() {
-                keep_answer(local, request, stored, era);
+                queue_ack(local, request, stored, era);
             }
         }
         Err(refused) => {
@@ -79,19 +81,24 @@ pub(super) fn send(
 }
 
 /// Keeps the answer of a stored message until the message is as durable as its level requires.
-fn keep_answer(local: &mut Local, request: &Request<'_>, stored: Stored<'_>, era: u64) {
+fn queue_ack(
+    local: &mut ConnectionState,
+    request: &RequestView<'_>,
+    stored: AppendedMessage<'_>,
+    era: u64,
+) {
     let appended = stored.appended;
     let said = match stored.ticket {
-        Some(Ticket::Transaction(id)) => Said::HalfMessage(id),
-        Some(Ticket::Recall(handle)) => Said::Waiting(handle),
+        Some(MessageHandle::Transaction(id)) => AckPayload::HalfMessage(id),
+        Some(MessageHandle::Recall(handle)) => AckPayload::Waiting(handle),
         None if appended.records.len() > 1 => {
-            Said::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
+            AckPayload::Batch(appended.records[1..].iter().map(|r| r.phy_offset).collect())
         }
-        None => Said::Message,
+        None => AckPayload::Message,
     };
-    let pending = Pending {
+    let pending = PendingAck {
         level: stored.level,
-        answer: SendAnswer {
+        answer: SendAck {
             opaque: request.header.opaque,
             serialize_type: request.serialize_type,
             code: stored.code,
@@ -105,7 +112,7 @@ fn keep_answer(local: &mut Local, request: &Request<'_>, stored: Stored<'_>, era
             era,
         },
     };
-    if stored.topic.is_announced() {
+    if stored.topic.is_registered() {
         local.pending.push(pending);
     } else {
         local.has_others = true;
@@ -116,45 +123,47 @@ fn keep_answer(local: &mut Local, request: &Request<'_>, stored: Stored<'_>, era
 /// Writes all messages of one socket read together, then sends the answers that need not wait any longer. On a worker
 /// thread of the broker's own runtime, both happen at the end of its [turn](turn), for all connections that it served.
 pub(super) fn finish(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut Local,
+    local: &mut ConnectionState,
     out: &mut BytesMut,
 ) {
     if !std::mem::take(&mut local.driven) {
         return;
     }
     if std::mem::take(&mut local.has_others) {
-        for (Pending { level, answer }, topic) in local.unannounced.drain(..) {
-            answer_when_announced(broker, connection, level, answer, topic);
+        for (PendingAck { level, answer }, topic) in local.unannounced.drain(..) {
+            respond_when_registered(broker, connection, level, answer, topic);
         }
         pop::finish(broker, &mut local.changed, &mut local.pending, out);
     }
-    let Local { pending, ids, .. } = local;
-    if turn::keep(broker, connection, pending) {
+    let ConnectionState { pending, ids, .. } = local;
+    if group_commit::enqueue(broker, connection, pending) {
         return;
     }
     broker.store.drive();
-    let mut round = Round::new(broker);
-    round.answer(connection, pending.drain(..), out, ids);
+    let mut round = AckWriter::new(broker);
+    round.write_acks(connection, pending.drain(..), out, ids);
     round.end();
 }
 
 /// Sends the answer of a message whose topic was just created. Like upstream, it first waits until the topic is saved
 /// and registered at the name servers. Other requests of the connection need not wait.
-fn answer_when_announced(
-    broker: &Arc<State>,
+fn respond_when_registered(
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    level: Level,
-    answer: SendAnswer,
+    level: AckLevel,
+    answer: SendAck,
     topic: Arc<Topic>,
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         // In a dledger group the message is behind its topic in the same log. If the topic's outcome is unknown, so is
         // the message's, and the message's answer reports it.
-        let _ = broker.settled(broker.metadata.agreement.now()).await;
-        topic.set_announced();
+        let _ = broker
+            .wait_for_metadata(broker.metadata.agreement.current_version())
+            .await;
+        topic.set_registered();
         let reached = || broker.reached(level);
         if let Some(answer) = broker.acks.wait(level, &connection, answer, reached) {
             let mut out = BytesMut::new();

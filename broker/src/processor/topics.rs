@@ -8,14 +8,19 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::answer::{Answer, Fields, Refused, body, invalid, ok, ok_json, ok_keyed, page};
-use crate::State;
+use super::handler::{
+    ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, ok_keyed, page,
+};
+use crate::BrokerState;
 use crate::messaging::retries::pop_retry_topics;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::topic::{validate_config, validate_name};
 
 /// UPDATE_AND_CREATE_TOPIC (17).
-pub(crate) fn update_and_create_topic(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn update_and_create_topic(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text_or_blank("topic");
     check_topic_name(broker, name)?;
     let before = broker.metadata.topics.get(name);
@@ -33,7 +38,7 @@ pub(crate) fn update_and_create_topic(broker: &Arc<State>, request: &RemotingCom
         topic_sys_flag: request.number_or("topicSysFlag", 0),
         order: request.flag("order"),
         attributes: attributes::alter(known, request.text_or_blank("attributes"))
-            .map_err(Refused::system_error)?,
+            .map_err(RequestError::system_error)?,
     };
     validate_config(&config).map_err(invalid)?;
     tracing::info!(topic = name, ?config, "create or change a topic");
@@ -43,23 +48,23 @@ pub(crate) fn update_and_create_topic(broker: &Arc<State>, request: &RemotingCom
 
 /// UPDATE_AND_CREATE_TOPIC_LIST (18). Either all topics are changed or none.
 pub(crate) fn update_and_create_topic_list(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     request: &RemotingCommand,
-) -> Answer {
+) -> HandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
         let known = broker.metadata.topics.get(&config.topic_name);
         let known = known.map(|topic| topic.config.attributes.clone());
         config.attributes = attributes::alter(known, &attributes::changes(&config.attributes))
-            .map_err(Refused::system_error)?;
+            .map_err(RequestError::system_error)?;
         validate_config(config).map_err(invalid)?;
     }
     broker.metadata.topics.update(list.topic_config_list)?;
     ok()
 }
 
-fn check_topic_name(broker: &State, name: &str) -> Result<(), Refused> {
+fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError> {
     validate_name(name).map_err(invalid)?;
     if broker.node.config().validate_system_topic_when_update_topic
         && broker.metadata.topics.is_system_topic(name)
@@ -75,13 +80,13 @@ fn check_topic_name(broker: &State, name: &str) -> Result<(), Refused> {
 ///
 /// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and stops at the first error.
 /// So a slave accepts the request. It does nothing, because it copies the deletion from its master.
-pub(crate) fn delete_topic(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
-    match broker.node.role.now().role {
-        Role::Master => {}
-        Role::Slave => return ok(),
-        Role::Undecided => {
+pub(crate) fn delete_topic(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
+    match broker.node.role.current().role {
+        ReplicaRole::Master => {}
+        ReplicaRole::Slave => return ok(),
+        ReplicaRole::Undecided => {
             let (code, remark) = broker.not_master();
-            return Err(Refused::new(code, remark));
+            return Err(RequestError::new(code, remark));
         }
     }
     let name = request.text_or_blank("topic");
@@ -101,28 +106,31 @@ pub(crate) fn delete_topic(broker: &Arc<State>, request: &RemotingCommand) -> An
 
 /// Deletes topics with their queues, offsets and leases. Blocks.
 pub(super) fn delete_topics(
-    broker: &State,
+    broker: &BrokerState,
     topics: impl Iterator<Item = String>,
-) -> Result<(), Refused> {
+) -> Result<(), RequestError> {
     let agreement = &broker.metadata.agreement;
-    let now = agreement.now();
+    let now = agreement.current_version();
     for topic in topics {
         broker.metadata.topics.delete(&topic)?;
         if !agreement.is_shared() {
             broker
-                .forget_topic(&topic)
-                .map_err(|error| Refused::system_error(error.to_string()))?;
+                .purge_topic(&topic)
+                .map_err(|error| RequestError::system_error(error.to_string()))?;
         }
     }
     if agreement.is_shared() {
         // Each member of the group deletes the topic's queues and offsets when the deletion is committed.
-        broker.pools.blocking.wait(agreement.agreed(now))?;
+        broker.pools.blocking.wait(agreement.wait_committed(now))?;
     }
     Ok(())
 }
 
 /// GET_ALL_TOPIC_CONFIG (21): the whole table, or one page of it.
-pub(crate) fn get_all_topic_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_all_topic_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let table = broker.metadata.topics.table();
     let topics = table.sorted();
     let page = page(
@@ -141,11 +149,14 @@ pub(crate) fn get_all_topic_config(broker: &Arc<State>, request: &RemotingComman
 }
 
 /// GET_TOPIC_CONFIG (351).
-pub(crate) fn get_topic_config(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_topic_config(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text("topic")?;
     match broker.metadata.topics.get(name) {
         Some(topic) => ok_json(&topic.config),
-        None => Err(Refused::new(
+        None => Err(RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("No topic in this broker. topic: {name}"),
         )),
@@ -153,7 +164,10 @@ pub(crate) fn get_topic_config(broker: &Arc<State>, request: &RemotingCommand) -
 }
 
 /// GET_SYSTEM_TOPIC_LIST_FROM_BROKER (305).
-pub(crate) fn get_system_topic_list(broker: &Arc<State>, _request: &RemotingCommand) -> Answer {
+pub(crate) fn get_system_topic_list(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
     ok_json(&TopicList {
         broker_addr: None,
         topic_list: broker
@@ -167,13 +181,16 @@ pub(crate) fn get_system_topic_list(broker: &Arc<State>, _request: &RemotingComm
 }
 
 /// GET_TOPIC_STATS_INFO (202). Reads the newest record of each queue, so it may block.
-pub(crate) fn get_topic_stats_info(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn get_topic_stats_info(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text("topic")?;
     let topic = broker
         .metadata
         .topics
         .get(name)
-        .ok_or_else(|| Refused::topic_absent(name))?;
+        .ok_or_else(|| RequestError::topic_absent(name))?;
     let queue = |queue_id| {
         let (min, max) = (
             broker.store.min_offset(name, queue_id).max(0),
@@ -212,27 +229,27 @@ pub(crate) fn get_topic_stats_info(broker: &Arc<State>, request: &RemotingComman
 mod attributes {
     use std::collections::BTreeMap;
 
-    type Attributes = BTreeMap<String, String>;
+    type AttributeMap = BTreeMap<String, String>;
 
-    struct Attribute {
+    struct TopicAttributeSpec {
         name: &'static str,
         is_changeable: bool,
         check: fn(&str) -> Result<(), String>,
     }
 
     /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in upstream's order.
-    const KNOWN: [Attribute; 4] = [
-        Attribute {
+    const TOPIC_ATTRIBUTES: [TopicAttributeSpec; 4] = [
+        TopicAttributeSpec {
             name: "queue.type",
             is_changeable: false,
             check: |value| one_of(value, &["BatchCQ", "SimpleCQ"]),
         },
-        Attribute {
+        TopicAttributeSpec {
             name: "cleanup.policy",
             is_changeable: false,
             check: |value| one_of(value, &["COMPACTION", "DELETE"]),
         },
-        Attribute {
+        TopicAttributeSpec {
             name: "message.type",
             is_changeable: true,
             check: |value| match value {
@@ -251,7 +268,7 @@ mod attributes {
                 ),
             },
         },
-        Attribute {
+        TopicAttributeSpec {
             name: "reserve.time",
             is_changeable: true,
             check: |value| match value.parse::<i64>() {
@@ -271,7 +288,7 @@ mod attributes {
     }
 
     /// The changes of request 18, which has them as a map, in the form of a single topic's request.
-    pub(super) fn changes(map: &Attributes) -> String {
+    pub(super) fn changes(map: &AttributeMap) -> String {
         let change = |(key, value): (&String, &String)| match key.starts_with('-') {
             true => key.clone(),
             false => format!("{key}={value}"),
@@ -281,7 +298,10 @@ mod attributes {
 
     /// Applies a change to the attributes (upstream `AttributeUtil.alterCurrentAttributes`). `current` is `None` for a
     /// new topic. An empty change alters nothing.
-    pub(super) fn alter(current: Option<Attributes>, change: &str) -> Result<Attributes, String> {
+    pub(super) fn alter(
+        current: Option<AttributeMap>,
+        change: &str,
+    ) -> Result<AttributeMap, String> {
         let is_new = current.is_none();
         let mut result = current.unwrap_or_default();
         for part in change
@@ -322,8 +342,8 @@ mod attributes {
         Ok(result)
     }
 
-    fn known(key: &str) -> Result<&'static Attribute, String> {
-        KNOWN
+    fn known(key: &str) -> Result<&'static TopicAttributeSpec, String> {
+        TOPIC_ATTRIBUTES
             .iter()
             .find(|attribute| attribute.name == key)
             .ok_or_else(|| format!("unsupported key: {key}"))

@@ -8,51 +8,51 @@ use protocol::header::EndTransactionRequestHeader;
 use protocol::message::{MessageId, RecordView};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
-use remoting::server::Request;
+use remoting::server::RequestView;
 
-use super::answer::{Answer, Fields, Refused, ok};
-use super::waiting::{self, Asked};
-use super::{Local, busy};
-use crate::State;
-use crate::ack::{Pending, Said};
+use super::deferred::{self, DeferredReply};
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
+use super::{ConnectionState, busy};
+use crate::BrokerState;
+use crate::ack::{AckPayload, PendingAck};
 use crate::messaging::half_queue;
-use crate::messaging::put::Putter;
-use crate::messaging::transactions::{Decision, HalfMessage};
+use crate::messaging::put::MessageAppender;
+use crate::messaging::transactions::{HalfMessage, TransactionDecision};
 
 /// How long an END_TRANSACTION waits until the table of half messages has been read. After that it fails, and the
 /// producer will be asked again.
-const WAIT_KNOWN: Duration = Duration::from_secs(5);
+const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at once; otherwise on a
 /// thread that may block. The answer waits for the log like the answer to a send.
 pub(super) fn end_transaction(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    local: &mut Local,
-    request: &Request<'_>,
+    local: &mut ConnectionState,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
-    let ending = match Ending::read(broker, request) {
+    let ending = match EndTransactionJob::read(broker, request) {
         Ok(ending) => ending,
         Err(refused) => return refused.write(request, out),
     };
-    if ending.decision == Decision::Unknown {
+    if ending.decision == TransactionDecision::Unknown {
         // Only confirm the request, as upstream does. The producer will be asked later.
         let done = RemotingCommand::response(response_code::SUCCESS).reply_to(request);
-        return super::answer_inline(&done, out);
+        return super::respond_inline(&done, out);
     }
-    let half_message = match broker.half_messages.is_known() {
+    let half_message = match broker.half_messages.is_loaded() {
         true => broker.store.record_in_memory(ending.position),
         false => None,
     };
     let Some(half_message) = half_message else {
-        return end_elsewhere(broker, connection, ending, request, out);
+        return end_transaction_slow(broker, connection, ending, request, out);
     };
     let config = local.config.get_or_insert_with(|| broker.node.config());
     let table = local
         .topics
         .get_or_insert_with(|| broker.metadata.topics.snapshot());
-    let putter = Putter {
+    let putter = MessageAppender {
         broker,
         config,
         table,
@@ -70,18 +70,18 @@ pub(super) fn end_transaction(
 
 /// Serves END_TRANSACTION if the half message must be read from disk, or if the table of half messages has not been
 /// read yet.
-fn end_elsewhere(
-    broker: &Arc<State>,
+fn end_transaction_slow(
+    broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    ending: Ending,
-    request: &Request<'_>,
+    ending: EndTransactionJob,
+    request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
     let (state, connection) = (Arc::clone(broker), Arc::clone(connection));
     let taken = broker.pools.blocking.run(move || {
-        state.half_messages.wait_known(WAIT_KNOWN);
+        state.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
         let half_message = state.store.record_at(ending.position);
-        let putter = Putter {
+        let putter = MessageAppender {
             broker: &state,
             config: &state.node.config(),
             table: &state.metadata.topics.table(),
@@ -91,7 +91,7 @@ fn end_elsewhere(
                 if ending.asked.reply.oneway {
                     return state.store.drive();
                 }
-                waiting::answer(&state, &connection, pending);
+                deferred::respond(&state, &connection, pending);
             }
             Err(refused) => {
                 connection.send(&RemotingCommand::from(refused).reply_to(&ending.asked.reply));
@@ -104,23 +104,23 @@ fn end_elsewhere(
 }
 
 /// A parsed END_TRANSACTION request.
-struct Ending {
+struct EndTransactionJob {
     header: EndTransactionRequestHeader,
-    decision: Decision,
+    decision: TransactionDecision,
     /// Position of the half message in the log.
     position: u64,
-    asked: Asked,
+    asked: DeferredReply,
 }
 
-impl Ending {
-    fn read(broker: &State, request: &Request<'_>) -> Result<Self, Refused> {
+impl EndTransactionJob {
+    fn read(broker: &BrokerState, request: &RequestView<'_>) -> Result<Self, RequestError> {
         if !broker.node.is_master() {
             let (_, why) = broker.not_master();
-            return Err(Refused::new(response_code::SLAVE_NOT_AVAILABLE, why));
+            return Err(RequestError::new(response_code::SLAVE_NOT_AVAILABLE, why));
         }
         let header: EndTransactionRequestHeader = request.header.header()?;
-        let decision = Decision::of(header.commit_or_rollback).ok_or_else(|| {
-            Refused::system_error(format!(
+        let decision = TransactionDecision::of(header.commit_or_rollback).ok_or_else(|| {
+            RequestError::system_error(format!(
                 "commitOrRollback is {}; it must be 8 to commit, 12 to roll back, or 0 when that is not known yet",
                 header.commit_or_rollback
             ))
@@ -128,15 +128,19 @@ impl Ending {
         Ok(Self {
             decision,
             position: u64::try_from(header.commit_log_offset).map_err(|_| not_found())?,
-            asked: Asked::of(request),
+            asked: DeferredReply::of(request),
             header,
         })
     }
 
     /// Appends the commit or rollback. The caller must write the log, and send the answer when the log has reached the
     /// returned level.
-    fn end(&self, putter: &Putter<'_>, half_message: &[u8]) -> Result<Pending, Refused> {
-        let era = putter.broker.acks.era();
+    fn end(
+        &self,
+        putter: &MessageAppender<'_>,
+        half_message: &[u8],
+    ) -> Result<PendingAck, RequestError> {
+        let era = putter.broker.acks.epoch();
         let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
         let EndTransactionRequestHeader {
             producer_group,
@@ -145,19 +149,24 @@ impl Ending {
             ..
         } = &self.header;
         half.matches(producer_group, *tran_state_table_offset, *commit_log_offset)
-            .map_err(Refused::system_error)?;
+            .map_err(RequestError::system_error)?;
         let ended = putter.end_transaction(&half, self.decision)?;
-        Ok(self.asked.pending(Said::Done, ended.level, ended.end, era))
+        Ok(self
+            .asked
+            .pending(AckPayload::Done, ended.level, ended.end, era))
     }
 }
 
-fn not_found() -> Refused {
-    Refused::system_error("Find prepared transaction message failed")
+fn not_found() -> RequestError {
+    RequestError::system_error("Find prepared transaction message failed")
 }
 
 /// RESUME_CHECK_HALF_MESSAGE (323): puts a half message back, so that its checks start again. It usually comes from
 /// TRANS_CHECK_MAX_TIME_TOPIC.
-pub(crate) fn resume_check_half_message(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(crate) fn resume_check_half_message(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let id = request.text("msgId")?;
     let record = MessageId::parse(id)
         .and_then(|id| u64::try_from(id.offset).ok())
@@ -166,15 +175,17 @@ pub(crate) fn resume_check_half_message(broker: &Arc<State>, request: &RemotingC
         .as_deref()
         .and_then(|bytes| RecordView::parse(bytes).ok());
     let Some(record) = record else {
-        return Err(Refused::system_error(format!(
+        return Err(RequestError::system_error(format!(
             "can not find message by the id {id}"
         )));
     };
-    let era = broker.acks.era();
+    let era = broker.acks.epoch();
     let appended = half_queue::resume(broker, record)?;
     broker.store.drive();
     match broker.wait_written(appended.end, era) {
         true => ok(),
-        false => Err(Refused::system_error("the log was not written in time")),
+        false => Err(RequestError::system_error(
+            "the log was not written in time",
+        )),
     }
 }

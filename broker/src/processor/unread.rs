@@ -7,29 +7,32 @@ use std::sync::Arc;
 use protocol::RemotingCommand;
 use protocol::body::{UnreadByGroup, UnreadMessages};
 
-use super::answer::{Answer, Refused, ok_json};
 use super::consumption::subscribed_topic;
-use crate::State;
-use crate::leases::Source;
+use super::handler::{HandlerResult, RequestError, ok_json};
+use crate::BrokerState;
+use crate::leases::PopSource;
 use crate::subscription::is_system_group;
 use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, TRANS_HALF_TOPIC, Topic};
 
 /// Opens the queues of all topics, so it may block.
-pub(crate) fn get_unread_messages(broker: &Arc<State>, _request: &RemotingCommand) -> Answer {
-    if !broker.half_messages.is_known() {
+pub(crate) fn get_unread_messages(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    if !broker.half_messages.is_loaded() {
         let still = "this master is still reading which transactions are open";
-        return Err(Refused::system_error(still));
+        return Err(RequestError::system_error(still));
     }
     let Some(timed) = broker.timers.undelivered() else {
         let still = "this master is still reading which messages are delayed";
-        return Err(Refused::system_error(still));
+        return Err(RequestError::system_error(still));
     };
     let half_queue_end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     let by_level = broker.schedule.waiting().into_iter();
     let delayed: i64 = by_level.map(|level| level.messages).sum();
     let reading = topics_by_group(broker);
     ok_json(&UnreadMessages {
-        quiet_ms: broker.node.stats.quiet_ms(),
+        quiet_ms: broker.node.stats.idle_ms(),
         delayed: delayed + timed,
         half: i64::try_from(broker.half_messages.count(half_queue_end)).unwrap_or(i64::MAX),
         topics: read_by_nobody(broker, &reading),
@@ -41,7 +44,7 @@ type TopicsByGroup = BTreeMap<String, BTreeSet<String>>;
 
 /// The topics that each consumer group reads: those with committed offsets, those that its members have subscribed to,
 /// and its retry topic. Groups of tools and brokers read nothing that anybody waits for.
-fn topics_by_group(broker: &State) -> TopicsByGroup {
+fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
     let mut reading = TopicsByGroup::new();
     for group in broker.metadata.groups.names() {
         let topics = broker.metadata.offsets.topics_of_group(&group);
@@ -71,14 +74,14 @@ fn topics_by_group(broker: &State) -> TopicsByGroup {
 }
 
 /// The topic whose popped messages this group retries from this retry topic.
-fn original<'a>(broker: &State, group: &str, retries: &'a str) -> Option<&'a str> {
-    let sources = [Source::Retry, Source::RetryV2].into_iter();
+fn original<'a>(broker: &BrokerState, group: &str, retries: &'a str) -> Option<&'a str> {
+    let sources = [PopSource::Retry, PopSource::RetryV2].into_iter();
     let mut topics = sources.filter_map(|source| source.original(group, retries));
     topics.find(|topic| broker.metadata.topics.get(topic).is_some())
 }
 
 /// A topic that the group reads. Nobody subscribes to the retries of popped messages: they come with their topic.
-fn topic_of(broker: &State, group: &str, name: &str) -> Option<Arc<Topic>> {
+fn topic_of(broker: &BrokerState, group: &str, name: &str) -> Option<Arc<Topic>> {
     match original(broker, group, name) {
         Some(popped) => {
             subscribed_topic(broker, group, popped).and_then(|_| broker.metadata.topics.get(name))
@@ -87,7 +90,7 @@ fn topic_of(broker: &State, group: &str, name: &str) -> Option<Arc<Topic>> {
     }
 }
 
-fn by_groups(broker: &State, reading: &TopicsByGroup) -> Vec<UnreadByGroup> {
+fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup> {
     let mut unread = Vec::new();
     for (group, topics) in reading {
         let members = broker.clients.consumers.group(group);
@@ -112,7 +115,7 @@ fn by_groups(broker: &State, reading: &TopicsByGroup) -> Vec<UnreadByGroup> {
 }
 
 /// Messages that were popped count until they are acknowledged, because the committed offset stays before them.
-fn unread_of(broker: &State, group: &str, topic: &Topic) -> i64 {
+fn unread_of(broker: &BrokerState, group: &str, topic: &Topic) -> i64 {
     let (offsets, name) = (&broker.metadata.offsets, topic.name());
     let of_queue = |queue_id| {
         let (min, max) = range(broker, name, queue_id);
@@ -125,7 +128,7 @@ fn unread_of(broker: &State, group: &str, topic: &Topic) -> i64 {
 }
 
 /// Topics with messages that nobody reads. In a compacted topic, they are a state that later consumers need.
-fn read_by_nobody(broker: &State, reading: &TopicsByGroup) -> BTreeMap<String, i64> {
+fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<String, i64> {
     let read: BTreeSet<&String> = reading.values().flatten().collect();
     let (topics, mut unread) = (&broker.metadata.topics, BTreeMap::new());
     for topic in topics.table().iter() {
@@ -152,7 +155,7 @@ fn queues(topic: &Topic) -> std::ops::Range<i32> {
         .max(topic.config.write_queue_nums)
 }
 
-fn range(broker: &State, topic: &str, queue_id: i32) -> (i64, i64) {
+fn range(broker: &BrokerState, topic: &str, queue_id: i32) -> (i64, i64) {
     let store = &broker.store;
     let (min, max) = (
         store.min_offset(topic, queue_id),

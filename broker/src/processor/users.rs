@@ -5,52 +5,52 @@ use std::sync::Arc;
 
 use protocol::body::{AclInfo, UserInfo};
 use protocol::{HeaderView, RemotingCommand, frame, request_code, response_code};
-use remoting::signature::{ACCESS_KEY, Signed};
+use remoting::signature::{ACCESS_KEY, SignedRequest};
 use remoting::{ClientConfig, RemotingClient};
 
 use super::access;
-use super::answer::{Answer, Fields as _, Refused, body, ok, ok_json};
-use crate::State;
-use crate::access::Denied;
+use super::handler::{ExtFieldAccess as _, HandlerResult, RequestError, body, ok, ok_json};
+use crate::BrokerState;
+use crate::access::AccessDenied;
 use crate::access::users::{User, UserType, name_of};
 use crate::ha::peer;
-use crate::role::Role;
+use crate::role::ReplicaRole;
 use crate::slave;
-use crate::users::Failure;
+use crate::users::UserChangeError;
 
 /// Size of one part of the answer to slaves, in bytes. The last user may exceed it.
-const USERS_OF_A_PART: u64 = 4 * 1024 * 1024;
+const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-impl From<Failure> for Refused {
-    fn from(failure: Failure) -> Self {
+impl From<UserChangeError> for RequestError {
+    fn from(failure: UserChangeError) -> Self {
         match failure {
-            Failure::Wrong(reason) => Self::new(response_code::NO_PERMISSION, reason),
-            Failure::Refused(refusal) => refusal.into(),
+            UserChangeError::Wrong(reason) => Self::new(response_code::NO_PERMISSION, reason),
+            UserChangeError::Refused(refusal) => refusal.into(),
         }
     }
 }
 
-fn wrong(reason: String) -> Refused {
-    Failure::Wrong(reason).into()
+fn wrong(reason: String) -> RequestError {
+    UserChangeError::Wrong(reason).into()
 }
 
 /// Makes a change, and answers when it is safe. `mqadmin -c` sends each change to the master and to its slaves in any
 /// order. So a slave passes it on, and the master accepts it a second time.
 pub(super) async fn change(
-    broker: Arc<State>,
+    broker: Arc<BrokerState>,
     from: SocketAddr,
     request: RemotingCommand,
-    make: fn(&State, SocketAddr, &RemotingCommand) -> Answer,
-) -> Answer {
-    let role = broker.node.role.now();
+    make: fn(&BrokerState, SocketAddr, &RemotingCommand) -> HandlerResult,
+) -> HandlerResult {
+    let role = broker.node.role.current();
     match (role.role, &role.master.address) {
-        (Role::Master, _) => {
-            let before = broker.metadata.agreement.now();
+        (ReplicaRole::Master, _) => {
+            let before = broker.metadata.agreement.current_version();
             let answer = make(&broker, from, &request)?;
-            broker.metadata.agreement.agreed(before).await?;
+            broker.metadata.agreement.wait_committed(before).await?;
             Ok(answer)
         }
-        (Role::Slave, Some(master)) => {
+        (ReplicaRole::Slave, Some(master)) => {
             // The request stays as its user has signed it.
             let client = RemotingClient::new(ClientConfig {
                 tls: Some(Arc::clone(&broker.node.tls)),
@@ -59,20 +59,20 @@ pub(super) async fn change(
             let master = peer::main_address(&broker.node.client(), &broker, master).await;
             let answer = client.invoke(&master, request, slave::CALL_TIMEOUT).await;
             answer.map_err(|error| {
-                Refused::system_error(format!(
+                RequestError::system_error(format!(
                     "this broker is a slave, and its master {master} did not answer: {error}"
                 ))
             })
         }
         _ => {
             let (code, remark) = broker.not_master();
-            Err(Refused::new(code, remark))
+            Err(RequestError::new(code, remark))
         }
     }
 }
 
 /// Whether a super user has signed the request.
-fn is_by_super_user(broker: &State, request: &RemotingCommand) -> bool {
+fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     let bytes = request.to_frame();
     let Ok((kind, header, body)) = frame::split_frame(&bytes[4..]) else {
         return false;
@@ -80,18 +80,18 @@ fn is_by_super_user(broker: &State, request: &RemotingCommand) -> bool {
     let Ok(header) = HeaderView::parse(kind, header) else {
         return false;
     };
-    let mut signed = Signed::read(&header, body);
+    let mut signed = SignedRequest::read(&header, body);
     let user = signed.access_key();
     let user = broker
         .metadata
         .users
-        .identify(user.as_deref(), |secret| signed.is_by(secret));
+        .authenticate(user.as_deref(), |secret| signed.is_signed_by(secret));
     user.is_ok_and(|user| user.is_super())
 }
 
 /// Refuses a change of super users by others. `rows` are the row before and after the change.
 fn check_rank<'a>(
-    broker: &State,
+    broker: &BrokerState,
     from: SocketAddr,
     request: &RemotingCommand,
     rows: impl IntoIterator<Item = &'a User>,
@@ -110,7 +110,7 @@ fn check_rank<'a>(
         false => {
             let why = "only super users may create, change or delete super users";
             let user = request.text_or_blank(ACCESS_KEY);
-            let denied = Denied::Forbidden {
+            let denied = AccessDenied::Forbidden {
                 user: user.to_owned(),
                 missing: why.to_owned(),
             };
@@ -124,7 +124,11 @@ fn check_rank<'a>(
 }
 
 /// AUTH_CREATE_USER (3001).
-pub(super) fn create_user(broker: &State, from: SocketAddr, request: &RemotingCommand) -> Answer {
+pub(super) fn create_user(
+    broker: &BrokerState,
+    from: SocketAddr,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let info = UserInfo {
         username: request.text("username")?.to_owned(),
         ..body(request)?
@@ -144,7 +148,11 @@ pub(super) fn create_user(broker: &State, from: SocketAddr, request: &RemotingCo
 }
 
 /// AUTH_UPDATE_USER (3002).
-pub(super) fn update_user(broker: &State, from: SocketAddr, request: &RemotingCommand) -> Answer {
+pub(super) fn update_user(
+    broker: &BrokerState,
+    from: SocketAddr,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let info: UserInfo = body(request)?;
     edit(broker, request.text("username")?, |user| {
         let new = user.updated(&info)?;
@@ -154,7 +162,11 @@ pub(super) fn update_user(broker: &State, from: SocketAddr, request: &RemotingCo
 }
 
 /// AUTH_DELETE_USER (3003). The permissions of the user are deleted, too.
-pub(super) fn delete_user(broker: &State, from: SocketAddr, request: &RemotingCommand) -> Answer {
+pub(super) fn delete_user(
+    broker: &BrokerState,
+    from: SocketAddr,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = request.text("username")?;
     broker.metadata.users.change(name, |old| {
         check_rank(broker, from, request, old)?;
@@ -164,21 +176,33 @@ pub(super) fn delete_user(broker: &State, from: SocketAddr, request: &RemotingCo
 }
 
 /// AUTH_CREATE_ACL (3006) and AUTH_UPDATE_ACL (3007), which do the same.
-pub(super) fn grant(broker: &State, _: SocketAddr, request: &RemotingCommand) -> Answer {
+pub(super) fn grant(
+    broker: &BrokerState,
+    _: SocketAddr,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let acl: AclInfo = body(request)?;
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     edit(broker, name, |user| user.granted(&acl.policies))
 }
 
 /// AUTH_DELETE_ACL (3008). Without a resource, all permissions of the user are deleted.
-pub(super) fn revoke(broker: &State, _: SocketAddr, request: &RemotingCommand) -> Answer {
+pub(super) fn revoke(
+    broker: &BrokerState,
+    _: SocketAddr,
+    request: &RemotingCommand,
+) -> HandlerResult {
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     let given = |name: &str| request.ext(name).filter(|text| !text.trim().is_empty());
     let (kind, resource) = (given("policyType"), given("resource"));
     edit(broker, name, |user| user.revoked(kind, resource))
 }
 
-fn edit(broker: &State, name: &str, make: impl FnOnce(&User) -> Result<User, String>) -> Answer {
+fn edit(
+    broker: &BrokerState,
+    name: &str,
+    make: impl FnOnce(&User) -> Result<User, String>,
+) -> HandlerResult {
     broker.metadata.users.change(name, |old| {
         let old = old.ok_or_else(|| format!("the user {name} does not exist"))?;
         make(old).map(Some)
@@ -187,7 +211,7 @@ fn edit(broker: &State, name: &str, make: impl FnOnce(&User) -> Result<User, Str
 }
 
 /// AUTH_GET_USER (3004). The answer to an unknown name has no body. Only super users see passwords.
-pub(super) fn get_user(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn get_user(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let name = request.text("username")?;
     match broker.metadata.users.find(name) {
         Some(account) => ok_json(&account.user.info(is_by_super_user(broker, request))),
@@ -196,7 +220,7 @@ pub(super) fn get_user(broker: &Arc<State>, request: &RemotingCommand) -> Answer
 }
 
 /// AUTH_LIST_USER (3005): users with this text in their name.
-pub(super) fn list_users(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn list_users(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let filter = request.text_or_blank("filter");
     let with_password = is_by_super_user(broker, request);
     let users = broker.metadata.users.all();
@@ -209,7 +233,7 @@ pub(super) fn list_users(broker: &Arc<State>, request: &RemotingCommand) -> Answ
 }
 
 /// AUTH_GET_ACL (3009). Without permissions the answer has no body.
-pub(super) fn get_acl(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn get_acl(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let name = name_of(request.text("subject")?).map_err(wrong)?;
     let account = broker.metadata.users.find(name);
     let account = account.ok_or_else(|| wrong(format!("the user {name} does not exist")))?;
@@ -217,7 +241,7 @@ pub(super) fn get_acl(broker: &Arc<State>, request: &RemotingCommand) -> Answer 
 }
 
 /// AUTH_LIST_ACL (3010): permissions with these texts in subject and resource.
-pub(super) fn list_acls(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn list_acls(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let subject = request.text_or_blank("subjectFilter");
     let resource = request.text_or_blank("resourceFilter");
     let users = broker.metadata.users.all();
@@ -233,7 +257,10 @@ pub(super) fn list_acls(broker: &Arc<State>, request: &RemotingCommand) -> Answe
 
 /// All users with passwords and permissions, in parts that fit into a frame. The slave needs a super user for this
 /// (`innerClientAuthenticationCredentials`). The answer has no body if the slave knows this version.
-pub(super) fn all_for_slaves(broker: &Arc<State>, request: &RemotingCommand) -> Answer {
+pub(super) fn all_for_slaves(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
     if !is_by_super_user(broker, request) {
         return Err(wrong("only super users see passwords".to_owned()));
     }
@@ -243,7 +270,7 @@ pub(super) fn all_for_slaves(broker: &Arc<State>, request: &RemotingCommand) -> 
         return ok();
     }
     let after = request.text_or_blank(slave::USERS_AFTER);
-    let (part, last) = users.part(after, USERS_OF_A_PART);
+    let (part, last) = users.page_after(after, USER_PAGE_BYTES);
     let answer = ok_json(&part)?;
     Ok(match last {
         Some(last) => answer.with_ext(slave::USERS_AFTER, last),

@@ -2,7 +2,7 @@
 //!
 //! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21), groups (201), consumer
 //! offsets (43), delay offsets (45) and request modes (402), and a master of ours also for users. It asks for topics at once when the log contains a message
-//! of an unknown topic. In a dledger group topics and groups are entries of the log ([`crate::agreement`]), so a
+//! of an unknown topic. In a dledger group topics and groups are entries of the log ([`crate::committer`]), so a
 //! follower asks only for the rest. This has a thread of its own, separate from replication. All requests use one
 //! connection to the master's main port; when it closes, the slave knows at once that its master is gone.
 
@@ -10,24 +10,24 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use protocol::body::{
     ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
     MessageRequestModeSerializeWrapper,
 };
 use protocol::{RemotingCommand, json, request_code, response_code};
-use remoting::{Outage, RemotingClient};
+use remoting::{LogThrottle, RemotingClient};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::State;
+use crate::BrokerState;
 use crate::ha::peer;
 use crate::merge::OffsetTable;
 use crate::messaging::transaction_check::GROUP as TRANSACTION_GROUP;
-use crate::offset::{OwnCommit, split_key};
-use crate::role::Role;
-use crate::timers::Heard;
+use crate::offset::{SlaveOffsetCommit, split_key};
+use crate::role::ReplicaRole;
+use crate::timers::PeerTimerProgress;
 use crate::topic::{TRANS_HALF_TOPIC, check_attributes};
 use crate::users::UserTable;
 
@@ -48,22 +48,22 @@ pub(crate) const USERS_AFTER: &str = "usersAfter";
 /// Limit for one answer of the master.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topics and groups rarely change and their tables are large, so only each third round asks for them.
-const TABLES_EVERY: u32 = 3;
+const METADATA_SYNC_ROUNDS: u32 = 3;
 /// Pause before the master is asked for unknown topics, so that many new topics cause only one request.
-const UNKNOWN_TOPICS_EVERY: Duration = Duration::from_millis(50);
+const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
 /// A slave with messages waits this long for the comparison of its log with the master's before it copies tables.
-const COMPARISON_PATIENCE: Duration = Duration::from_secs(2);
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit of the wait of a starting master for the offsets of its slaves.
-const OFFSETS_PATIENCE: Duration = Duration::from_secs(3);
+const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
 /// After this many failed rounds the slave asks the name servers again for its master.
-const LOOK_AGAIN_AFTER: u32 = 3;
+const FAILURES_BEFORE_LOOKUP: u32 = 3;
 /// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
-const MOST_OWN_COMMITS: usize = 500;
+const MAX_OWN_COMMITS: usize = 500;
 
 /// Starts the thread, which copies while the broker is a slave. `stop` ends it.
 pub(crate) fn start(
-    broker: &Arc<State>,
+    broker: &Arc<BrokerState>,
     stop: CancellationToken,
 ) -> std::io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -76,14 +76,14 @@ pub(crate) fn start(
             runtime.block_on(async move {
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = Synchroniser::new(broker).run() => {}
+                    () = SlaveSynchronizer::new(broker).run() => {}
                 }
             });
         })
 }
 
-struct Synchroniser {
-    broker: Arc<State>,
+struct SlaveSynchronizer {
+    broker: Arc<BrokerState>,
     client: RemotingClient,
     /// Address for requests to the master.
     master: String,
@@ -98,8 +98,8 @@ struct Synchroniser {
     knows_no_users: bool,
 }
 
-impl Synchroniser {
-    fn new(broker: Arc<State>) -> Self {
+impl SlaveSynchronizer {
+    fn new(broker: Arc<BrokerState>) -> Self {
         Self {
             client: broker.node.client(),
             broker,
@@ -116,7 +116,7 @@ impl Synchroniser {
         loop {
             let role = Arc::clone(&roles.borrow_and_update());
             match &role.master.address {
-                Some(master) if role.role == Role::Slave => {
+                Some(master) if role.role == ReplicaRole::Slave => {
                     let (broker, master) = (Arc::clone(&self.broker), master.clone());
                     let elsewhere = async {
                         loop {
@@ -124,7 +124,7 @@ impl Synchroniser {
                                 std::future::pending::<()>().await;
                             }
                             let now = roles.borrow_and_update();
-                            if now.role != Role::Slave
+                            if now.role != ReplicaRole::Slave
                                 || now.master.address.as_deref() != Some(&*master)
                             {
                                 return;
@@ -135,7 +135,7 @@ impl Synchroniser {
                         () = self.follow(&master) => {}
                         () = elsewhere => roles.mark_changed(),
                     }
-                    broker.copies.answered(None);
+                    broker.copies.set_master_connection(None);
                     self.client.disconnect(&self.master);
                     self.seen = None;
                     self.delays = None;
@@ -153,7 +153,7 @@ impl Synchroniser {
     async fn follow(&mut self, told: &str) {
         let mut round: u32 = 0;
         let mut failed: u32 = 0;
-        let mut outage = Outage::default();
+        let mut outage = LogThrottle::default();
         loop {
             let begun = Instant::now();
             if round == 0 {
@@ -161,18 +161,18 @@ impl Synchroniser {
             }
             let master = self.master.clone();
             match self
-                .round(&master, round.is_multiple_of(TABLES_EVERY))
+                .round(&master, round.is_multiple_of(METADATA_SYNC_ROUNDS))
                 .await
             {
                 Ok(()) => {
-                    if let Some(after) = outage.worked(std::time::Instant::now()) {
+                    if let Some(after) = outage.record_success(std::time::Instant::now()) {
                         tracing::info!(master, ?after, "the master answers again");
                     }
                     failed = 0;
                     round = round.wrapping_add(1);
                 }
                 Err(error) => {
-                    if outage.failed(std::time::Instant::now(), &error) {
+                    if outage.record_failure(std::time::Instant::now(), &error) {
                         tracing::warn!(
                             "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
                         );
@@ -180,7 +180,7 @@ impl Synchroniser {
                     self.lost();
                     failed += 1;
                     // The master may have another address now.
-                    if failed.is_multiple_of(LOOK_AGAIN_AFTER) {
+                    if failed.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
                         self.broker.node.registrar.register_all();
                     }
                     round = 0;
@@ -188,26 +188,26 @@ impl Synchroniser {
             }
             let every = self.broker.node.config().slave_sync_interval_ms;
             let next = begun + Duration::from_millis(u64::try_from(every).unwrap_or(0));
-            self.rest(&master, next).await;
+            self.wait_next_round(&master, next).await;
         }
     }
 
     fn lost(&mut self) {
-        self.broker.copies.answered(None);
+        self.broker.copies.set_master_connection(None);
         self.seen = None;
         self.delays = None;
         self.absent.clear();
     }
 
     /// Waits for the next round. Meanwhile it copies topics at once when the log contains an unknown one.
-    async fn rest(&mut self, master: &str, until: Instant) {
+    async fn wait_next_round(&mut self, master: &str, until: Instant) {
         let broker = Arc::clone(&self.broker);
         loop {
             tokio::select! {
                 () = tokio::time::sleep_until(until) => return,
                 () = broker.copies.wanted.notified() => {}
             }
-            tokio::time::sleep(UNKNOWN_TOPICS_EVERY).await;
+            tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
             if self.has_unknown() && self.unknown_topics(master).await.is_err() {
                 self.lost();
                 return;
@@ -250,11 +250,11 @@ impl Synchroniser {
             return Err(format!("{master} does not serve as master yet"));
         }
         let holds = broker.store.written() > broker.store.min_phy_offset();
-        let until = Instant::now() + COMPARISON_PATIENCE;
-        while holds && broker.link.now().refused.is_none() && Instant::now() < until {
+        let until = Instant::now() + COMPARISON_TIMEOUT;
+        while holds && broker.link.status().refused.is_none() && Instant::now() < until {
             tokio::time::sleep(COMPARISON_PAUSE).await;
         }
-        match broker.link.now().refused {
+        match broker.link.status().refused {
             Some(true) => Err(format!(
                 "the log of {master} has nothing in common with this slave's log"
             )),
@@ -277,8 +277,8 @@ impl Synchroniser {
         }
         let broker = &self.broker;
         let connection = self.client.connection(master).await;
-        broker.copies.answered(connection.ok());
-        broker.copies.copied(broker.node.clock.now_ms());
+        broker.copies.set_master_connection(connection.ok());
+        broker.copies.record_sync(broker.node.clock.now_ms());
         Ok(())
     }
 
@@ -292,7 +292,10 @@ impl Synchroniser {
         let (version, topics) = (table.data_version, table.topic_config_table);
         // A slave with an incomplete copy must not look as if it could replace its master.
         topics.values().try_for_each(check_attributes)?;
-        self.broker.metadata.topics.follow(version, topics);
+        self.broker
+            .metadata
+            .topics
+            .sync_from_master(version, topics);
         Ok(())
     }
 
@@ -301,17 +304,17 @@ impl Synchroniser {
         let admin = admin(&self.client);
         let groups = admin.changed_subscription_groups(master, Some(known)).await;
         if let Some(groups) = groups.map_err(|e| e.to_string())? {
-            self.broker.metadata.groups.follow(groups);
+            self.broker.metadata.groups.sync_from_master(groups);
         }
         Ok(())
     }
 
     async fn users(&mut self, master: &str) -> Result<(), String> {
         let known = self.broker.metadata.users.data_version();
-        match users_of(&self.broker, &self.client, master, Some(known)).await? {
-            Users::Same => {}
-            Users::Table(table) => self.broker.metadata.users.follow(table),
-            Users::Withheld(reason) => {
+        match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
+            UserSyncResponse::Same => {}
+            UserSyncResponse::Table(table) => self.broker.metadata.users.sync_from_master(table),
+            UserSyncResponse::Withheld(reason) => {
                 if !std::mem::replace(&mut self.knows_no_users, true) {
                     tracing::warn!(
                         master,
@@ -330,9 +333,9 @@ impl Synchroniser {
         self.broker
             .metadata
             .offsets
-            .follow(self.seen.as_ref(), &body);
+            .sync_from_master(self.seen.as_ref(), &body);
         let seen = self.seen.insert(body.offset_table);
-        tell_own_commits(&self.broker, &self.client, master, seen).await
+        push_commits_to_master(&self.broker, &self.client, master, seen).await
     }
 
     /// The offsets are used only when the log of this slave contains the delivered messages. Otherwise these would be
@@ -342,25 +345,25 @@ impl Synchroniser {
         let confirmed = self.broker.store.confirm_offset();
         let holds = |delays: &(u64, _)| delays.0 <= confirmed;
         if let Some((_, body)) = self.delays.take_if(|delays| holds(delays)) {
-            self.broker.schedule.follow(body);
+            self.broker.schedule.sync_from_master(body);
         }
         match told {
             Some(told) if holds(&told) => {
                 self.delays = None;
-                self.broker.schedule.follow(told.1);
+                self.broker.schedule.sync_from_master(told.1);
             }
             // Under load this log is always slightly behind, so an older answer is kept until it can be used.
             told => self.delays = self.delays.take().or(told),
         }
-        if let Some(heard) = timers_of(&self.broker, &self.client, master, true).await {
-            self.broker.timers.hear(heard);
+        if let Some(heard) = fetch_timer_progress(&self.broker, &self.client, master, true).await {
+            self.broker.timers.apply_peer_progress(heard);
         }
         Ok(())
     }
 
     async fn request_modes(&self, master: &str) -> Result<(), String> {
-        if let Some(body) = request_modes_of(&self.client, master).await? {
-            self.broker.metadata.request_modes.follow(body);
+        if let Some(body) = fetch_request_modes(&self.client, master).await? {
+            self.broker.metadata.request_modes.sync_from_master(body);
         }
         Ok(())
     }
@@ -368,14 +371,14 @@ impl Synchroniser {
 
 /// Sends the master the offsets that consumers committed to this slave while the master was away, with the request that
 /// consumers use (15). A master of ours has already asked for them before it served; a stock master does not ask.
-async fn tell_own_commits(
-    broker: &State,
+async fn push_commits_to_master(
+    broker: &BrokerState,
     client: &RemotingClient,
     master: &str,
     seen: &mut OffsetTable,
 ) -> Result<(), String> {
-    for commit in broker.metadata.offsets.own_commits(MOST_OWN_COMMITS) {
-        let OwnCommit {
+    for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
+        let SlaveOffsetCommit {
             group,
             topic,
             queue_id,
@@ -419,35 +422,35 @@ async fn tell_own_commits(
 }
 
 /// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
-struct Progress {
+struct SlaveProgress {
     slave: String,
     offsets: Result<ConsumerOffsetSerializeWrapper, String>,
     delays: Result<Option<(u64, DelayOffsetSerializeWrapper)>, String>,
-    timers: Option<Heard>,
+    timers: Option<PeerTimerProgress>,
 }
 
 /// Asks all of these slaves at the same time.
-async fn progress_of(
-    broker: &Arc<State>,
+async fn fetch_progress(
+    broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
-) -> Vec<Progress> {
+) -> Vec<SlaveProgress> {
     let mut asked = JoinSet::new();
     for slave in slaves {
         let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
         asked.spawn(async move {
             let both = async {
-                let timers = timers_of(&broker, &client, &slave, false).await;
+                let timers = fetch_timer_progress(&broker, &client, &slave, false).await;
                 (
                     offsets_of(&client, &slave).await,
                     delays_of(&client, &slave).await,
                     timers,
                 )
             };
-            let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_PATIENCE, both)
+            let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
                 .await
                 .unwrap_or_else(|_| (Err("no answer in time".to_owned()), Ok(None), None));
-            Progress {
+            SlaveProgress {
                 slave,
                 offsets,
                 delays,
@@ -464,21 +467,21 @@ async fn progress_of(
 
 /// Copies the offsets of consumers and delay levels and the progress of timers from the slaves, before the master
 /// serves. A slave that does not answer in time sends its consumers' offsets when it follows again.
-pub(crate) async fn take_offsets_back(
-    broker: &Arc<State>,
+pub(crate) async fn recover_offsets(
+    broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) {
     let mut tables = Vec::new();
-    for answer in progress_of(broker, client, slaves).await {
-        let Progress {
+    for answer in fetch_progress(broker, client, slaves).await {
+        let SlaveProgress {
             slave,
             offsets,
             delays,
             timers,
         } = answer;
         if let Some(timers) = timers {
-            broker.timers.hear(timers);
+            broker.timers.apply_peer_progress(timers);
         }
         match offsets {
             Ok(offsets) => tables.push(offsets),
@@ -489,7 +492,7 @@ pub(crate) async fn take_offsets_back(
             ),
         }
         match delays {
-            Ok(Some((_, delays))) => broker.schedule.take_back(delays),
+            Ok(Some((_, delays))) => broker.schedule.recover_from_slave(delays),
             Ok(None) => {}
             Err(error) => tracing::warn!(
                 slave,
@@ -506,25 +509,29 @@ pub(crate) async fn take_offsets_back(
 
 /// Takes the consumer offsets of slaves. If one of them has moved the offset of the half messages, it has sent the open
 /// ones to another master.
-fn merge_offsets(broker: &State, tables: &[ConsumerOffsetSerializeWrapper]) {
+fn merge_offsets(broker: &BrokerState, tables: &[ConsumerOffsetSerializeWrapper]) {
     let offsets = &broker.metadata.offsets;
     let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
     let before = half().unwrap_or(0);
-    offsets.take_back(tables);
+    offsets.recover_from_slaves(tables);
     let after = half().unwrap_or(0);
     if after > before {
-        broker.half_messages.note_elsewhere(before..after);
+        broker.half_messages.record_escaped(before..after);
     }
 }
 
 /// Copies the progress of other slaves, before this slave acts for the master. One of them may have acted before.
-pub(crate) async fn take_progress(broker: &Arc<State>, client: &RemotingClient, slaves: &[String]) {
-    for answer in progress_of(broker, client, slaves).await {
+pub(crate) async fn merge_slave_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) {
+    for answer in fetch_progress(broker, client, slaves).await {
         if let Some(timers) = answer.timers {
-            broker.timers.hear(timers);
+            broker.timers.apply_peer_progress(timers);
         }
         if let Ok(Some((_, delays))) = answer.delays {
-            broker.schedule.take_back(delays);
+            broker.schedule.recover_from_slave(delays);
         }
         let Ok(offsets) = answer.offsets else {
             continue;
@@ -550,8 +557,8 @@ pub(crate) async fn take_progress(broker: &Arc<State>, client: &RemotingClient, 
 
 /// Copies the tables of a slave back to a master that may have lost them. They are on disk when this returns. `whole`:
 /// the master's volume was lost.
-pub(crate) async fn take_back(
-    broker: &Arc<State>,
+pub(crate) async fn recover_metadata(
+    broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slave: &str,
     whole: bool,
@@ -562,29 +569,30 @@ pub(crate) async fn take_back(
     let groups = groups.map_err(|e| e.to_string())?;
     let offsets = offsets_of(client, slave).await?;
     let delays = delays_of(client, slave).await?;
-    let modes = request_modes_of(client, slave).await?;
-    let users = users_of(broker, client, slave, None).await?;
-    broker
-        .metadata
-        .topics
-        .take_back(topics.data_version, topics.topic_config_table, whole);
-    broker.metadata.groups.take_back(groups, whole);
+    let modes = fetch_request_modes(client, slave).await?;
+    let users = fetch_users(broker, client, slave, None).await?;
+    broker.metadata.topics.recover_from_slave(
+        topics.data_version,
+        topics.topic_config_table,
+        whole,
+    );
+    broker.metadata.groups.recover_from_slave(groups, whole);
     match users {
-        Users::Table(users) => broker.metadata.users.take_back(users, whole),
-        Users::Same => {}
-        Users::Withheld(reason) => {
+        UserSyncResponse::Table(users) => broker.metadata.users.recover_from_slave(users, whole),
+        UserSyncResponse::Same => {}
+        UserSyncResponse::Withheld(reason) => {
             tracing::warn!(slave, "users are not copied back from the slave: {reason}");
         }
     }
     merge_offsets(broker, &[offsets]);
     if let Some((_, delays)) = delays {
-        broker.schedule.take_back(delays);
+        broker.schedule.recover_from_slave(delays);
     }
-    if let Some(timers) = timers_of(broker, client, slave, false).await {
-        broker.timers.hear(timers);
+    if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
+        broker.timers.apply_peer_progress(timers);
     }
     if let Some(modes) = modes.filter(|_| whole) {
-        broker.metadata.request_modes.follow(modes);
+        broker.metadata.request_modes.sync_from_master(modes);
     }
     broker.metadata.offsets.persist(&broker.metadata.saver);
     let saving = Arc::clone(broker);
@@ -595,8 +603,8 @@ pub(crate) async fn take_back(
     }
 }
 
-fn admin(client: &RemotingClient) -> Admin {
-    Admin::new(client.clone(), "").with_timeout(CALL_TIMEOUT)
+fn admin(client: &RemotingClient) -> AdminClient {
+    AdminClient::new(client.clone(), "").with_timeout(CALL_TIMEOUT)
 }
 
 async fn ask(
@@ -659,19 +667,19 @@ async fn delays_of(
 
 /// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request, and timers may be
 /// switched off.
-async fn timers_of(
-    broker: &State,
+async fn fetch_timer_progress(
+    broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
     is_master: bool,
-) -> Option<Heard> {
+) -> Option<PeerTimerProgress> {
     let request = RemotingCommand::request(request_code::GET_TIMER_CHECK_POINT);
     let answer = ask(client, address, request).await.ok()?;
-    Heard::decode(&answer.body, broker.store.written(), is_master)
+    PeerTimerProgress::decode(&answer.body, broker.store.written(), is_master)
 }
 
 /// What a broker answers when it is asked for its users.
-enum Users {
+enum UserSyncResponse {
     /// They have not changed, or there is no user for the request.
     Same,
     Table(UserTable),
@@ -681,14 +689,14 @@ enum Users {
 
 /// Asks a broker for its users. They have passwords, so this needs a super user. `known`: the version that this broker
 /// has.
-async fn users_of(
-    broker: &State,
+async fn fetch_users(
+    broker: &BrokerState,
     client: &RemotingClient,
     address: &str,
     known: Option<DataVersion>,
-) -> Result<Users, String> {
+) -> Result<UserSyncResponse, String> {
     if broker.node.settings.credentials.is_none() {
-        return Ok(Users::Same);
+        return Ok(UserSyncResponse::Same);
     }
     let known = known.and_then(|known| serde_json::to_string(&known).ok());
     let mut table = UserTable::default();
@@ -700,11 +708,15 @@ async fn users_of(
         let answer = client.invoke(address, request, CALL_TIMEOUT).await;
         let answer = answer.map_err(|e| e.to_string())?;
         match answer.code {
-            response_code::SUCCESS if answer.body.is_empty() => return Ok(Users::Same),
+            response_code::SUCCESS if answer.body.is_empty() => return Ok(UserSyncResponse::Same),
             response_code::SUCCESS => {}
             // A stock broker has its users for itself.
-            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(Users::Same),
-            _ => return Ok(Users::Withheld(answer.remark.unwrap_or_default())),
+            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(UserSyncResponse::Same),
+            _ => {
+                return Ok(UserSyncResponse::Withheld(
+                    answer.remark.unwrap_or_default(),
+                ));
+            }
         }
         let part: UserTable = read(&answer)?;
         if !after.is_empty() && part.data_version != table.data_version {
@@ -714,13 +726,13 @@ async fn users_of(
         table.users.extend(part.users);
         match answer.ext(USERS_AFTER) {
             Some(last) if *last > *after => after = last.to_owned(),
-            _ => return Ok(Users::Table(table)),
+            _ => return Ok(UserSyncResponse::Table(table)),
         }
     }
 }
 
 /// A 4.9 broker does not know this request.
-async fn request_modes_of(
+async fn fetch_request_modes(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<MessageRequestModeSerializeWrapper>, String> {

@@ -9,13 +9,19 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use store::{
-    Filter, FlushDiskType, GetRequest, PutError, PutMessage, Store, StoreConfig, SystemClock,
-    TagsCode,
+    FlushDiskType, GetMessageRequest, MessageFilter, MessageStore, PutError, PutMessage,
+    StoreConfig, SystemClock, TagsCode,
 };
 
 const PROPERTIES: &[u8] = b"UNIQ_KEY\x017F0000010000365700000000002F0D63\x02WAIT\x01true\x02TAGS\x01TagA\x02KEYS\x01key-17\x02";
 
-fn run(store: &Store, threads: usize, batch: usize, body: &[u8], messages: usize) -> (f64, u64) {
+fn run(
+    store: &MessageStore,
+    threads: usize,
+    batch: usize,
+    body: &[u8],
+    messages: usize,
+) -> (f64, u64) {
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
     let begin = Instant::now();
     let busy = std::sync::atomic::AtomicU64::new(0);
@@ -57,23 +63,23 @@ fn run(store: &Store, threads: usize, batch: usize, body: &[u8], messages: usize
     (begin.elapsed().as_secs_f64(), busy.into_inner())
 }
 
-fn read(store: &Store) -> (usize, f64) {
+fn read(store: &MessageStore) -> (usize, f64) {
     let begin = Instant::now();
     let mut read = 0;
     let mut out = BytesMut::with_capacity(1 << 20);
     let max = store.max_offset("bench", 0);
     let mut offset = (max - 10_000).max(0);
     while offset < max {
-        let request = GetRequest {
+        let request = GetMessageRequest {
             topic: "bench",
             queue_id: 0,
             offset,
             max_count: 32,
             max_bytes: usize::MAX,
-            filter: Filter::All,
+            filter: MessageFilter::All,
         };
         out.clear();
-        let store::GetOutcome::Done(result) = store.get_message(&request, &mut out) else {
+        let store::GetMessageOutcome::Done(result) = store.get_message(&request, &mut out) else {
             break;
         };
         read += result.count as usize;
@@ -98,7 +104,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let dir = tempfile::tempdir()?;
             let mut config = StoreConfig::new(dir.path());
             config.flush = flush;
-            let store: Arc<Store> = Store::open(config, Arc::new(SystemClock))?;
+            let store: Arc<MessageStore> = MessageStore::open(config, Arc::new(SystemClock))?;
             let (seconds, busy) = run(&store, threads, batch, &body, messages);
             let (read, read_seconds) = read(&store);
             println!(

@@ -14,7 +14,7 @@ const APPEND: usize = 1024;
 const PIECE: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum AllocationStrategy {
     /// A sparse file of full length.
     Sparse,
     /// Disk space is allocated but not written.
@@ -43,14 +43,14 @@ fn fill(file: &File, len: u64, byte: u8) -> io::Result<()> {
 }
 
 /// Creates the file. Returns its path and the time it took.
-fn prepare(kind: Kind, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> {
+fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> {
     let (old, new) = (dir.join("old"), dir.join("new"));
-    if matches!(kind, Kind::Recycled) {
+    if matches!(kind, AllocationStrategy::Recycled) {
         fill(&open(&old)?, len, 0xA5)?;
     }
     let begin = Instant::now();
     match kind {
-        Kind::Recycled => {
+        AllocationStrategy::Recycled => {
             fill(&open(&old)?, len, 0)?;
             fs::rename(&old, &new)?;
         }
@@ -58,11 +58,11 @@ fn prepare(kind: Kind, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> 
             let file = open(&new)?;
             file.set_len(len)?;
             match kind {
-                Kind::Reserved => {
+                AllocationStrategy::Reserved => {
                     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, len)?;
                 }
-                Kind::Zeroed => fill(&file, len, 0)?,
-                Kind::Sparse | Kind::Recycled => {}
+                AllocationStrategy::Zeroed => fill(&file, len, 0)?,
+                AllocationStrategy::Sparse | AllocationStrategy::Recycled => {}
             }
         }
     }
@@ -81,7 +81,12 @@ fn main() -> io::Result<()> {
         "kind", "ready ms", "median us", "p99 us"
     );
     for _ in 0..ROUNDS {
-        for kind in [Kind::Sparse, Kind::Reserved, Kind::Zeroed, Kind::Recycled] {
+        for kind in [
+            AllocationStrategy::Sparse,
+            AllocationStrategy::Reserved,
+            AllocationStrategy::Zeroed,
+            AllocationStrategy::Recycled,
+        ] {
             let (path, ready) = prepare(kind, &dir, len)?;
             let file = open(&path)?;
             let mut times = Vec::new();

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use store::{PutError, PutMessage, Store, StoreConfig, SystemClock, TagsCode};
+use store::{MessageStore, PutError, PutMessage, StoreConfig, SystemClock, TagsCode};
 
 fn fill(dir: &str, queues: usize, messages: usize) -> Result<(), Box<dyn std::error::Error>> {
-    let store = Store::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
+    let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
     let host: SocketAddr = ([127, 0, 0, 1], 10911).into();
     let all: Result<Vec<_>, _> = (0..queues)
         .map(|i| store.queue(&format!("t{}", i / 8), (i % 8) as i32))
@@ -58,9 +58,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         [open_word, dir] if open_word == "open" => {
             let begin = Instant::now();
-            let store = Store::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
+            let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
             let opened = begin.elapsed();
-            let figures = store.runtime_figures();
+            let figures = store.stats();
             let begin = Instant::now();
             let mut total = 0;
             for (topic, ids) in store.queues() {

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::disk::read_full_at;
-use crate::error::Error;
+use crate::error::StoreError;
 
 const CHECKPOINT_LEN: u64 = 4096;
 const CHECKPOINT_FIELDS: usize = 40;
@@ -14,7 +14,7 @@ const CHECKPOINT_FIELDS: usize = 40;
 /// Store timestamps of the newest records that are durable in log, queues and index. Encoded as big-endian 64-bit
 /// integers from byte 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
+pub(crate) struct StoreCheckpoint {
     pub(crate) physic_msg_timestamp: i64,
     pub(crate) logics_msg_timestamp: i64,
     pub(crate) index_msg_timestamp: i64,
@@ -28,7 +28,7 @@ const MAX_TIMESTAMP_MS: i64 = 4_102_444_800_000;
 /// Upstream subtracts this from the older of the two timestamps (`StoreCheckpoint.getMinTimestamp`).
 pub(crate) const SAFETY_MS: i64 = 3_000;
 
-impl Checkpoint {
+impl StoreCheckpoint {
     pub(crate) fn encode(&self) -> [u8; CHECKPOINT_FIELDS] {
         let mut bytes = [0; CHECKPOINT_FIELDS];
         let fields = [
@@ -66,8 +66,8 @@ impl Checkpoint {
 /// Where recovery may start reading the log. Valid only together with the checkpoint that it contains. If the file
 /// `checkpoint` differs, another broker has used this store since.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Offsets {
-    pub(crate) checkpoint: Checkpoint,
+pub(crate) struct RecoveryOffsets {
+    pub(crate) checkpoint: StoreCheckpoint,
     pub(crate) boot_id: [u8; 16],
     /// Queues and index contain everything below this position, at least in the page cache.
     pub(crate) dispatched: u64,
@@ -80,9 +80,9 @@ pub(crate) struct Offsets {
     pub(crate) index_last_phy: u64,
 }
 
-/// Result of [`Offsets::read`].
-pub(crate) enum Known {
-    Valid(Offsets),
+/// Result of [`RecoveryOffsets::read`].
+pub(crate) enum OffsetsReadResult {
+    Valid(RecoveryOffsets),
     Nothing,
     /// Another broker has used the store since.
     Outdated,
@@ -91,7 +91,7 @@ pub(crate) enum Known {
 const OFFSETS_MAGIC: &[u8; 8] = b"RCoffs01";
 const OFFSETS_LEN: usize = 8 + CHECKPOINT_FIELDS + 16 + 5 * 8 + 4;
 
-impl Offsets {
+impl RecoveryOffsets {
     fn encode(&self) -> [u8; OFFSETS_LEN] {
         let mut out = [0; OFFSETS_LEN];
         let mut at = 0;
@@ -117,19 +117,19 @@ impl Offsets {
     }
 
     /// Reads the files of a store that a broker may be using, and changes nothing.
-    pub(crate) fn read(root: &Path) -> Result<Known, Error> {
+    pub(crate) fn read(root: &Path) -> Result<OffsetsReadResult, StoreError> {
         let read = |name: &str| match fs::read(root.join(name)) {
             Ok(bytes) => Ok(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(e) => Err(Error::io("read", root.join(name), e)),
+            Err(e) => Err(StoreError::io("read", root.join(name), e)),
         };
         let (checkpoint, offsets) = (read("checkpoint")?, read("offsets")?);
-        let checkpoint = checkpoint.first_chunk().map(Checkpoint::decode);
+        let checkpoint = checkpoint.first_chunk().map(StoreCheckpoint::decode);
         let offsets = offsets.first_chunk().and_then(Self::decode);
         Ok(match offsets {
-            None => Known::Nothing,
-            Some(own) if Some(own.checkpoint) == checkpoint => Known::Valid(own),
-            Some(_) => Known::Outdated,
+            None => OffsetsReadResult::Nothing,
+            Some(own) if Some(own.checkpoint) == checkpoint => OffsetsReadResult::Valid(own),
+            Some(_) => OffsetsReadResult::Outdated,
         })
     }
 
@@ -142,7 +142,7 @@ impl Offsets {
         let at = 8 + CHECKPOINT_FIELDS + 16;
         let field = |i: usize| Some(crate::record::i64_at(content, at + i * 8)? as u64);
         Some(Self {
-            checkpoint: Checkpoint::decode(content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?),
+            checkpoint: StoreCheckpoint::decode(content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?),
             boot_id: content[8 + CHECKPOINT_FIELDS..at].try_into().ok()?,
             dispatched: field(0)?,
             synced: field(1)?,
@@ -186,7 +186,9 @@ pub(crate) struct CheckpointFiles {
 
 impl CheckpointFiles {
     /// Opens or creates both files. The offsets are `None` if they do not belong to the checkpoint.
-    pub(crate) fn open(root: &Path) -> Result<(Self, Checkpoint, Option<Offsets>), Error> {
+    pub(crate) fn open(
+        root: &Path,
+    ) -> Result<(Self, StoreCheckpoint, Option<RecoveryOffsets>), StoreError> {
         let open = |name: &str| {
             let path = root.join(name);
             OpenOptions::new()
@@ -195,7 +197,7 @@ impl CheckpointFiles {
                 .create(true)
                 .truncate(false)
                 .open(&path)
-                .map_err(|e| Error::io("open", path, e))
+                .map_err(|e| StoreError::io("open", path, e))
         };
         let files = Self {
             checkpoint: open("checkpoint")?,
@@ -203,34 +205,35 @@ impl CheckpointFiles {
         };
         let path = root.join("checkpoint");
         let mut bytes = [0; CHECKPOINT_FIELDS];
-        read_full_at(&files.checkpoint, &mut bytes, 0).map_err(|e| Error::io("read", &path, e))?;
+        read_full_at(&files.checkpoint, &mut bytes, 0)
+            .map_err(|e| StoreError::io("read", &path, e))?;
         let length = files
             .checkpoint
             .metadata()
-            .map_err(|e| Error::io("look at", &path, e))?
+            .map_err(|e| StoreError::io("look at", &path, e))?
             .len();
         if length < CHECKPOINT_LEN {
             files
                 .checkpoint
                 .set_len(CHECKPOINT_LEN)
-                .map_err(|e| Error::io("extend", &path, e))?;
+                .map_err(|e| StoreError::io("extend", &path, e))?;
         }
-        let checkpoint = Checkpoint::decode(&bytes);
+        let checkpoint = StoreCheckpoint::decode(&bytes);
         let mut bytes = [0; OFFSETS_LEN];
         read_full_at(&files.offsets, &mut bytes, 0)
-            .map_err(|e| Error::io("read", root.join("offsets"), e))?;
-        let offsets = Offsets::decode(&bytes).filter(|o| o.checkpoint == checkpoint);
+            .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
+        let offsets = RecoveryOffsets::decode(&bytes).filter(|o| o.checkpoint == checkpoint);
         Ok((files, checkpoint, offsets))
     }
 
-    pub(crate) fn write(&self, offsets: &Offsets) -> io::Result<()> {
+    pub(crate) fn write(&self, offsets: &RecoveryOffsets) -> io::Result<()> {
         self.checkpoint
             .write_all_at(&offsets.checkpoint.encode(), 0)?;
         self.offsets.write_all_at(&offsets.encode(), 0)
     }
 
     /// Invalidates our own offsets.
-    pub(crate) fn forget(&self) -> io::Result<()> {
+    pub(crate) fn invalidate_offsets(&self) -> io::Result<()> {
         self.offsets.write_all_at(&[0; OFFSETS_LEN], 0)
     }
 
@@ -255,13 +258,13 @@ mod tests {
     fn offsets_hold_only_beside_their_own_checkpoint_and_whole() {
         let dir = tempfile::tempdir().unwrap();
         let (files, checkpoint, none) = CheckpointFiles::open(dir.path()).unwrap();
-        assert_eq!((checkpoint, none), (Checkpoint::default(), None));
-        let checkpoint = Checkpoint {
+        assert_eq!((checkpoint, none), (StoreCheckpoint::default(), None));
+        let checkpoint = StoreCheckpoint {
             physic_msg_timestamp: 9_000,
             logics_msg_timestamp: 8_000,
             ..Default::default()
         };
-        let offsets = Offsets {
+        let offsets = RecoveryOffsets {
             checkpoint,
             boot_id: boot_id(),
             dispatched: 7,
@@ -280,7 +283,7 @@ mod tests {
         files.offsets.write_all_at(&[0xff], 60).unwrap();
         assert_eq!(CheckpointFiles::open(dir.path()).unwrap().2, None);
         files
-            .write(&Offsets {
+            .write(&RecoveryOffsets {
                 checkpoint,
                 ..Default::default()
             })

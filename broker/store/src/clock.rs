@@ -39,7 +39,7 @@ impl Clock for SystemClock {
 
 /// Detects that the wall clock was set, by comparing it regularly with the monotonic clock.
 #[derive(Debug, Default)]
-pub(crate) struct ClockSteps {
+pub(crate) struct ClockStepDetector {
     /// Wall clock minus monotonic clock at the last comparison.
     difference: Option<i64>,
     /// How far the clock was set forward, minus what was set back since.
@@ -49,10 +49,10 @@ pub(crate) struct ClockSteps {
 /// Smaller steps are ignored, as they are normal corrections.
 const SMALLEST_STEP_MS: i64 = 60_000;
 
-impl ClockSteps {
+impl ClockStepDetector {
     /// Returns how far the clock was set forward since the last call. A negative result means that earlier steps
     /// forward were undone; steps back beyond them are not reported.
-    pub(crate) fn look(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
+    pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
         let monotonic = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
         let difference = now_ms.saturating_sub(monotonic);
         let before = self.difference.replace(difference)?;
@@ -74,7 +74,7 @@ mod tests {
     fn steps_forward_are_noticed_and_taken_back_but_nothing_beyond_them() {
         const HOUR: i64 = 3_600_000;
         const PASSED: u64 = 3_600_000;
-        let mut steps = ClockSteps::default();
+        let mut steps = ClockStepDetector::default();
         for (wall, monotonic, step) in [
             (10 * HOUR, 0, None),
             (11 * HOUR, PASSED, None),
@@ -85,7 +85,7 @@ mod tests {
             (4 * HOUR, PASSED, None),
         ] {
             let passed = Duration::from_millis(monotonic);
-            assert_eq!(steps.look(wall, passed), step, "{wall} {monotonic}");
+            assert_eq!(steps.detect_step(wall, passed), step, "{wall} {monotonic}");
         }
     }
 }

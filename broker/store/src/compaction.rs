@@ -1,7 +1,7 @@
 //! Finds the records that a compacted topic must keep although their part of the log will be deleted: those that are
 //! still the newest of their key.
 //!
-//! The caller appends them again ([`Store::append_copies`]). While a [`NewestRecords`] exists, each append to its queue
+//! The caller appends them again ([`MessageStore::append_copies`]). While a [`CompactionScan`] exists, each append to its queue
 //! marks the keys that it replaces, under the same lock that gives records their order. So a copy never comes after a
 //! newer record of its key.
 
@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smallvec::SmallVec;
 
 use crate::consume_queue::{ConsumeQueue, CqUnit};
-use crate::error::{Error, NotWritable, PutError};
-use crate::put::{AppendPriority, Appended, PutMessage};
-use crate::record::Record;
-use crate::store::Store;
+use crate::error::{NotWritableReason, PutError, StoreError};
+use crate::put::{AppendPriority, AppendResult, PutMessage};
+use crate::record::StoredRecord;
+use crate::store::MessageStore;
 
 /// Most keys that are remembered at once, in about 9 MB: as many as a hash table of 2^18 entries holds. A queue with more
 /// keys is read several times.
@@ -38,7 +38,7 @@ pub struct NewestRecord {
 }
 
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordLocation {
     phy_offset: u64,
     size: u32,
     /// A newer record was appended. It may not be visible yet.
@@ -47,18 +47,18 @@ struct Place {
 
 /// The newest record of each key. Deleted keys are not in it.
 #[derive(Default)]
-struct Newest {
+struct CompactionOffsetMap {
     hashers: [RandomState; 2],
-    places: HashMap<KeyHash, Place>,
+    places: HashMap<KeyHash, RecordLocation>,
 }
 
-impl Newest {
+impl CompactionOffsetMap {
     fn hash(&self, key: &str) -> KeyHash {
         [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
     }
 
     /// Adds the next record of the queue. Returns false if there is no space for its key.
-    fn add(&mut self, key: &str, place: Place, limit: usize) -> bool {
+    fn add(&mut self, key: &str, place: RecordLocation, limit: usize) -> bool {
         let hash = self.hash(key);
         if self.places.len() >= limit && !self.places.contains_key(&hash) {
             return false;
@@ -97,14 +97,14 @@ impl Newest {
 }
 
 /// The queue whose appends are watched, with the keys that matter.
-pub(crate) struct Watched {
+pub(crate) struct WatchedQueue {
     queue: Arc<ConsumeQueue>,
-    newest: Newest,
+    newest: CompactionOffsetMap,
 }
 
 /// The newest record of each key in one part of a queue, without those that have a newer one behind that part.
-pub struct NewestRecords<'a> {
-    store: &'a Store,
+pub struct CompactionScan<'a> {
+    store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
     /// Where the next part begins, if this one is not the last.
     next_part: Option<i64>,
@@ -112,9 +112,9 @@ pub struct NewestRecords<'a> {
     next: i64,
 }
 
-impl Store {
+impl MessageStore {
     /// Lists the newest record of each key that begins below `below`, from the queue offset `from` on. If there are too
-    /// many keys, the list covers only a part ([`NewestRecords::next_part`]). Only one list can exist at a time. Reads
+    /// many keys, the list covers only a part ([`CompactionScan::next_part`]). Only one list can exist at a time. Reads
     /// the log, and returns an error if `stopped` is set meanwhile.
     pub fn newest_records<'a>(
         &'a self,
@@ -122,7 +122,7 @@ impl Store {
         from: i64,
         below: u64,
         stopped: &AtomicBool,
-    ) -> Result<NewestRecords<'a>, Error> {
+    ) -> Result<CompactionScan<'a>, StoreError> {
         self.newest_of(queue, (from, below), MAX_KEYS, stopped)
     }
 
@@ -132,8 +132,8 @@ impl Store {
         (from, below): (i64, u64),
         limit: usize,
         stopped: &AtomicBool,
-    ) -> Result<NewestRecords<'a>, Error> {
-        let mut newest = Newest::default();
+    ) -> Result<CompactionScan<'a>, StoreError> {
+        let mut newest = CompactionOffsetMap::default();
         let mut next_part = None;
         let next = self.read_keys(queue, from, stopped, |offset, unit, entry| {
             if unit.phy_offset.unsigned_abs() >= below {
@@ -147,7 +147,7 @@ impl Store {
                 newest.remove(key);
                 return true;
             }
-            let place = Place {
+            let place = RecordLocation {
                 phy_offset: unit.phy_offset.unsigned_abs(),
                 size: unit.size.unsigned_abs(),
                 is_replaced: false,
@@ -159,12 +159,12 @@ impl Store {
             has_space
         })?;
         let _order = self.append.lock();
-        *self.watched.lock() = Some(Watched {
+        *self.watched.lock() = Some(WatchedQueue {
             queue: Arc::clone(queue),
             newest,
         });
         queue.watch(true);
-        Ok(NewestRecords {
+        Ok(CompactionScan {
             store: self,
             queue,
             next_part,
@@ -180,17 +180,17 @@ impl Store {
         from: i64,
         stopped: &AtomicBool,
         mut visit: impl FnMut(i64, &CqUnit, Option<(&str, bool)>) -> bool,
-    ) -> Result<i64, Error> {
+    ) -> Result<i64, StoreError> {
         let mut next = from.max(queue.min_offset());
         let (mut units, mut bytes) = (Vec::new(), Vec::new());
         while next < queue.max_offset() {
             if stopped.load(Ordering::Relaxed) {
-                return Err(NotWritable::Shutdown.into());
+                return Err(NotWritableReason::Shutdown.into());
             }
             units.clear();
             self.queues
                 .units(queue, next, UNITS, &mut units)
-                .map_err(|e| Error::io("read the queues in", &self.config.root, e))?;
+                .map_err(|e| StoreError::io("read the queues in", &self.config.root, e))?;
             if units.is_empty() {
                 // Its file is missing.
                 next = self.queues.next_file_offset(next).min(queue.max_offset());
@@ -219,7 +219,7 @@ impl Store {
                     } else {
                         None
                     };
-                    let record = place.and_then(|place| Record::parse(&bytes[place], false));
+                    let record = place.and_then(|place| StoredRecord::parse(&bytes[place], false));
                     let key = record.as_ref().and_then(|record| record.property("KEYS"));
                     let entry = record.as_ref().zip(key.as_deref());
                     let entry = entry.map(|(record, key)| (key, record.body_len == 0));
@@ -240,9 +240,9 @@ impl Store {
     pub fn append_copies(
         &self,
         copies: &[(NewestRecord, PutMessage<'_>)],
-    ) -> Result<Appended, PutError> {
+    ) -> Result<AppendResult, PutError> {
         let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
-        self.admits(AppendPriority::Essential, || {
+        self.check_writable(AppendPriority::Essential, || {
             copies.iter().map(|(record, _)| record.size as usize).sum()
         })?;
         let mut encoded = SmallVec::new();
@@ -266,7 +266,7 @@ impl Store {
 
     /// Notes which keys these messages replace. Called under the append lock.
     #[cold]
-    pub(crate) fn note_replaced(&self, messages: &[PutMessage<'_>]) {
+    pub(crate) fn mark_replaced(&self, messages: &[PutMessage<'_>]) {
         if let Some(watched) = &mut *self.watched.lock() {
             for message in messages {
                 if Arc::ptr_eq(message.queue, &watched.queue) {
@@ -277,14 +277,14 @@ impl Store {
     }
 }
 
-impl NewestRecords<'_> {
+impl CompactionScan<'_> {
     /// The offset with which the next list of this queue begins; `None` if this one is the last.
     pub fn next_part(&self) -> Option<i64> {
         self.next_part
     }
 
     /// Reads the records that are visible now, and removes the keys that they replace. Returns how many are left.
-    pub fn follow(&mut self, stopped: &AtomicBool) -> Result<usize, Error> {
+    pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
         let mut replaced = Vec::with_capacity(UNITS);
         let mut left = self.change(|newest| newest.places.len());
         // Later records are marked when they are appended.
@@ -321,16 +321,16 @@ impl NewestRecords<'_> {
     }
 
     /// Forgets a record that cannot be read any more.
-    pub fn give_up(&self, record: &NewestRecord) {
+    pub fn discard(&self, record: &NewestRecord) {
         self.change(|newest| newest.places.remove(&record.key));
     }
 
     /// Position of the oldest record that is left.
-    pub fn lowest(&self) -> Option<u64> {
+    pub fn min_phy_offset(&self) -> Option<u64> {
         self.change(|newest| newest.places.values().map(|place| place.phy_offset).min())
     }
 
-    fn change<T: Default>(&self, change: impl FnOnce(&mut Newest) -> T) -> T {
+    fn change<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
         let mut watched = self.store.watched.lock();
         watched
             .as_mut()
@@ -339,7 +339,7 @@ impl NewestRecords<'_> {
     }
 }
 
-impl Drop for NewestRecords<'_> {
+impl Drop for CompactionScan<'_> {
     fn drop(&mut self) {
         self.queue.watch(false);
         *self.store.watched.lock() = None;
@@ -357,14 +357,14 @@ mod tests {
 
     static RUNNING: AtomicBool = AtomicBool::new(false);
 
-    fn open(change: impl FnOnce(&mut StoreConfig)) -> (tempfile::TempDir, Arc<Store>) {
+    fn open(change: impl FnOnce(&mut StoreConfig)) -> (tempfile::TempDir, Arc<MessageStore>) {
         let dir = tempfile::tempdir().unwrap();
         let mut config = StoreConfig::new(dir.path());
         config.segment_size = 16 << 10;
         config.consume_queue_file_size = 20 * 50;
         config.disk_space_warning_level_ratio = 100;
         change(&mut config);
-        let store = Store::open(config, Arc::new(SystemClock)).unwrap();
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         (dir, store)
     }
 
@@ -397,7 +397,7 @@ mod tests {
             .unwrap_or_default()
     }
 
-    fn put(store: &Store, queue: &Arc<ConsumeQueue>, key: &str, value: &str) {
+    fn put(store: &MessageStore, queue: &Arc<ConsumeQueue>, key: &str, value: &str) {
         let properties = format!("KEYS\u{1}{key}\u{2}");
         let message = message(queue, &properties, value.as_bytes());
         while store.append(&[message]).is_err() {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     /// All records from `from` on, as place, key and value.
-    fn read(store: &Store, queue: &ConsumeQueue, from: u64) -> Vec<(u64, String, String)> {
+    fn read(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> Vec<(u64, String, String)> {
         let units = store.query_consume_queue(queue.topic(), queue.queue_id(), 0, usize::MAX);
         units
             .into_iter()
@@ -415,7 +415,7 @@ mod tests {
             .filter(|at| *at >= from)
             .map(|at| {
                 let bytes = store.record_at(at).unwrap();
-                let record = Record::parse(&bytes, true).unwrap();
+                let record = StoredRecord::parse(&bytes, true).unwrap();
                 let properties = std::str::from_utf8(record.properties).unwrap();
                 let body = &bytes[88..88 + record.body_len];
                 let value = String::from_utf8(body.to_vec()).unwrap();
@@ -424,7 +424,7 @@ mod tests {
             .collect()
     }
 
-    fn values(store: &Store, queue: &ConsumeQueue, from: u64) -> BTreeMap<String, String> {
+    fn values(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> BTreeMap<String, String> {
         let all = read(store, queue, from);
         all.into_iter()
             .map(|(_, key, value)| (key, value))
@@ -432,7 +432,7 @@ mod tests {
     }
 
     /// Copies what must stay, as the broker does.
-    fn copy(store: &Store, queue: &Arc<ConsumeQueue>, below: u64, limit: usize) {
+    fn copy(store: &MessageStore, queue: &Arc<ConsumeQueue>, below: u64, limit: usize) {
         let mut from = 0;
         loop {
             let list = store.newest_of(queue, (from, below), limit, &RUNNING);
@@ -442,12 +442,12 @@ mod tests {
                 while store.confirm_offset() < appended {
                     store.drive();
                 }
-                if newest.follow(&RUNNING).unwrap() == 0 {
+                if newest.catch_up(&RUNNING).unwrap() == 0 {
                     break;
                 }
                 for record in newest.to_copy() {
                     let bytes = store.record_at(record.phy_offset).unwrap();
-                    let old = Record::parse(&bytes, true).unwrap();
+                    let old = StoredRecord::parse(&bytes, true).unwrap();
                     let properties = std::str::from_utf8(old.properties).unwrap();
                     let message = message(queue, properties, &bytes[88..88 + old.body_len]);
                     while newest.is_newest(&record)

@@ -15,20 +15,20 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, RwLock};
 
 use crate::disk::{Disk, read_full_at, write_all_at, zero_from};
-use crate::error::Error;
-use crate::light::is_light_queue;
-use crate::queue_table::{Extent, Queues};
-use crate::record::{self, Peek, Record};
-use crate::segment::{Segments, file_name, numbered_files};
+use crate::error::StoreError;
+use crate::lmq::is_light_queue;
+use crate::queue_table::{QueueOffsetRange, QueueOffsetRanges};
+use crate::record::{self, PeekedRecord, StoredRecord};
+use crate::segment::{LogSegments, file_name, numbered_files};
 
 mod files;
 mod load;
 mod queue;
 mod unit;
 
-use files::{Descriptors, FileWork};
+use files::{OpenFileCache, QueueFlushState};
 pub use queue::ConsumeQueue;
-use queue::Inner;
+use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
 
 pub(crate) const UNIT: usize = 20;
@@ -41,71 +41,71 @@ pub(crate) const WATCHED: u8 = 2;
 const FILLER_SIZE: i32 = i32::MAX;
 /// Largest gap in the offsets that is filled with filler units, so that the offsets before it stay readable. Such gaps
 /// come from missing log files.
-const MAX_BRIDGED: i64 = 4 << 20;
+const MAX_FILLER_GAP: i64 = 4 << 20;
 /// Number of files that are checked to find out the file size.
 const SIZE_SAMPLES: usize = 64;
 /// Unit in which the disk writes. A power cut can lose single pages.
 const PAGE: usize = 4096;
 /// From this many changed files on, they are synced with one `syncfs`, which is much faster than single syncs (0.37 s
 /// for 10,000 files).
-const SYNCFS_FROM: usize = 64;
+const SYNCFS_THRESHOLD: usize = 64;
 
-enum Slot {
+enum QueueSlot {
     /// The folder exists, but its files have not been read yet.
     Listed,
     Loaded(Arc<ConsumeQueue>),
 }
 
-type Topics = HashMap<Box<str>, BTreeMap<i32, Arc<RwLock<Slot>>>>;
+type ConsumeQueueTable = HashMap<Box<str>, BTreeMap<i32, Arc<RwLock<QueueSlot>>>>;
 
 /// Called when a queue's files have been read for the first time, before anything is appended.
-pub type QueueListener = Box<dyn Fn(&ConsumeQueue) + Send + Sync>;
+pub type QueueLoadListener = Box<dyn Fn(&ConsumeQueue) + Send + Sync>;
 
 /// All queues of a store.
-pub(crate) struct ConsumeQueues {
+pub(crate) struct ConsumeQueueStore {
     root: PathBuf,
     file_size: u64,
     disk: Arc<dyn Disk>,
-    log: Arc<Segments>,
-    topics: RwLock<Topics>,
-    /// Number of light queues ([`crate::light`]).
+    log: Arc<LogSegments>,
+    topics: RwLock<ConsumeQueueTable>,
+    /// Number of light queues ([`crate::lmq`]).
     light: AtomicUsize,
     next_id: AtomicU64,
-    descriptors: Mutex<Descriptors>,
+    descriptors: Mutex<OpenFileCache>,
     dirty: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
     unwritten: AtomicUsize,
     /// Units that point to this position or beyond are obsolete. They are removed when their queue is loaded.
     log_end: AtomicU64,
     /// The least content that queues must have which are not loaded yet.
-    expected: Mutex<Queues>,
+    expected: Mutex<QueueOffsetRanges>,
     delay_levels_ms: Vec<i64>,
-    pub(crate) on_load: OnceLock<QueueListener>,
+    pub(crate) on_load: OnceLock<QueueLoadListener>,
     /// Locked while files are written, cut or deleted.
-    files: Mutex<FileWork>,
+    files: Mutex<QueueFlushState>,
 }
 
-impl ConsumeQueues {
+impl ConsumeQueueStore {
     pub(crate) fn open(
         root: PathBuf,
         configured_file_size: u64,
         disk: Arc<dyn Disk>,
-        log: Arc<Segments>,
+        log: Arc<LogSegments>,
         descriptor_limit: usize,
         delay_levels_ms: Vec<i64>,
-    ) -> Result<Self, Error> {
-        fs::create_dir_all(&root).map_err(|e| Error::io("create", &root, e))?;
+    ) -> Result<Self, StoreError> {
+        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
-        let mut topics = Topics::new();
+        let mut topics = ConsumeQueueTable::new();
         // A truncated file is shorter than the others. So the longest of several files gives the size.
         let (mut looked_at, mut longest) = (0, 0);
-        let list = |dir: &Path| -> Result<Vec<(String, PathBuf)>, Error> {
+        let list = |dir: &Path| -> Result<Vec<(String, PathBuf)>, StoreError> {
             let mut names = Vec::new();
-            for entry in fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))? {
-                let entry = entry.map_err(|e| Error::io("list", dir, e))?;
+            for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
+                let entry = entry.map_err(|e| StoreError::io("list", dir, e))?;
                 let is_dir = entry
                     .file_type()
-                    .map_err(|e| Error::io("list", dir, e))?
+                    .map_err(|e| StoreError::io("list", dir, e))?
                     .is_dir();
                 // These folders belong to the file system or a desktop. No topic can have such a name.
                 let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
@@ -124,10 +124,10 @@ impl ConsumeQueues {
                     continue;
                 };
                 if looked_at < SIZE_SAMPLES {
-                    for base in numbered_files(&dir).map_err(|e| Error::io("list", &dir, e))? {
+                    for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
                         let path = dir.join(file_name(base));
                         let length = fs::metadata(&path)
-                            .map_err(|e| Error::io("look at", path, e))?
+                            .map_err(|e| StoreError::io("look at", path, e))?
                             .len();
                         looked_at += 1;
                         if length > 0 && length % UNIT as u64 == 0 && base % length == 0 {
@@ -135,7 +135,7 @@ impl ConsumeQueues {
                         }
                     }
                 }
-                queues.insert(queue_id, Arc::new(RwLock::new(Slot::Listed)));
+                queues.insert(queue_id, Arc::new(RwLock::new(QueueSlot::Listed)));
             }
             topics.insert(topic.into(), queues);
         }
@@ -155,7 +155,7 @@ impl ConsumeQueues {
             light: AtomicUsize::new(topics.keys().filter(|topic| is_light_queue(topic)).count()),
             topics: RwLock::new(topics),
             next_id: AtomicU64::new(0),
-            descriptors: Mutex::new(Descriptors {
+            descriptors: Mutex::new(OpenFileCache {
                 limit: descriptor_limit.max(16),
                 open: HashMap::new(),
                 clock: 0,
@@ -163,10 +163,10 @@ impl ConsumeQueues {
             dirty: Mutex::new(Vec::new()),
             unwritten: AtomicUsize::new(0),
             log_end: AtomicU64::new(u64::MAX),
-            expected: Mutex::new(Queues::new()),
+            expected: Mutex::new(QueueOffsetRanges::new()),
             delay_levels_ms,
             on_load: OnceLock::new(),
-            files: Mutex::new(FileWork::default()),
+            files: Mutex::new(QueueFlushState::default()),
         })
     }
 
@@ -188,8 +188,8 @@ impl ConsumeQueues {
         let slots = topics.values().flat_map(BTreeMap::values);
         slots
             .filter(|slot| match &*slot.read() {
-                Slot::Listed => true,
-                Slot::Loaded(queue) => !queue.inner.lock().files.is_empty(),
+                QueueSlot::Listed => true,
+                QueueSlot::Loaded(queue) => !queue.inner.lock().files.is_empty(),
             })
             .count()
     }
@@ -222,7 +222,7 @@ impl ConsumeQueues {
 
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None` if that requires
     /// reading its files.
-    pub(crate) fn known_end(&self, topic: &str, queue_id: i32) -> Option<i64> {
+    pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         let topics = self.topics.read();
         let slot = topics
             .get(topic)
@@ -231,8 +231,8 @@ impl ConsumeQueues {
         drop(topics);
         match slot.as_ref().map(|slot| slot.read()).as_deref() {
             None => Some(0),
-            Some(Slot::Loaded(queue)) => Some(queue.end_offset()),
-            Some(Slot::Listed) => None,
+            Some(QueueSlot::Loaded(queue)) => Some(queue.end_offset()),
+            Some(QueueSlot::Listed) => None,
         }
     }
 
@@ -240,7 +240,7 @@ impl ConsumeQueues {
         &self,
         topic: &str,
         queue_id: i32,
-    ) -> Result<Option<Arc<ConsumeQueue>>, Error> {
+    ) -> Result<Option<Arc<ConsumeQueue>>, StoreError> {
         let slot = self
             .topics
             .read()
@@ -251,7 +251,7 @@ impl ConsumeQueues {
         self.load(&slot, topic, queue_id).map(Some)
     }
 
-    pub(crate) fn get(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, Error> {
+    pub(crate) fn get(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         if let Some(queue) = self.find(topic, queue_id)? {
             return Ok(queue);
         }
@@ -260,12 +260,12 @@ impl ConsumeQueues {
             || topic.contains(['/', '\0'])
             || matches!(topic, "." | "..")
         {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "topic {topic:?} cannot name a folder"
             )));
         }
         if queue_id < 0 {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "queue id {queue_id} of topic {topic} is negative"
             )));
         }
@@ -283,7 +283,7 @@ impl ConsumeQueues {
             queues
                 .entry(queue_id)
                 .or_insert_with(|| {
-                    Arc::new(RwLock::new(Slot::Loaded(Arc::new(
+                    Arc::new(RwLock::new(QueueSlot::Loaded(Arc::new(
                         self.new_queue(topic, queue_id),
                     ))))
                 })
@@ -310,12 +310,12 @@ impl ConsumeQueues {
             dirty: AtomicBool::new(false),
             deleted: AtomicBool::new(false),
             marks: AtomicU8::new(0),
-            inner: Mutex::new(Inner::default()),
+            inner: Mutex::new(ConsumeQueueInner::default()),
         }
     }
 
     /// Position after the last record that any queue points to. Loads every queue.
-    pub(crate) fn highest_phy(&self) -> Result<u64, Error> {
+    pub(crate) fn max_phy_offset(&self) -> Result<u64, StoreError> {
         let mut highest = 0;
         for queue in self.load_all()? {
             if let Some(unit) = self.unit(&queue, queue.max_offset() - 1) {
@@ -325,7 +325,7 @@ impl ConsumeQueues {
         Ok(highest)
     }
 
-    pub(crate) fn load_all(&self) -> Result<Vec<Arc<ConsumeQueue>>, Error> {
+    pub(crate) fn load_all(&self) -> Result<Vec<Arc<ConsumeQueue>>, StoreError> {
         let mut all = Vec::new();
         for (topic, ids) in self.names() {
             for queue_id in ids {
@@ -341,7 +341,7 @@ impl ConsumeQueues {
         queue: &Arc<ConsumeQueue>,
         offset: i64,
         unit: CqUnit,
-    ) -> Result<(), Error> {
+    ) -> Result<(), StoreError> {
         let mut inner = queue.inner.lock();
         if queue.is_deleted() {
             return Ok(());
@@ -367,7 +367,11 @@ impl ConsumeQueues {
         if offset > max {
             let per_file = (self.file_size / UNIT as u64) as i64;
             let is_readable = queue.min.load(Ordering::Relaxed) < max;
-            let bridged = if is_readable { MAX_BRIDGED } else { per_file };
+            let bridged = if is_readable {
+                MAX_FILLER_GAP
+            } else {
+                per_file
+            };
             if inner.files.is_empty() && inner.tail.is_empty() || offset - max > bridged {
                 if max > 0 {
                     tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max, offset, "the queue continues after a gap");
@@ -401,7 +405,7 @@ impl ConsumeQueues {
     }
 
     /// After offsets were assigned elsewhere (by recovery or a master), lets local appends continue after them.
-    pub(crate) fn follow(&self, queue: &ConsumeQueue) {
+    pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
         queue.next.store(queue.max_offset(), Ordering::Relaxed);
     }
 
@@ -461,7 +465,7 @@ impl ConsumeQueues {
     }
 
     /// Sets the minimum offset to the first unit whose record still exists.
-    pub(crate) fn correct_min(&self, queue: &ConsumeQueue, log_min: u64) -> Result<(), Error> {
+    pub(crate) fn correct_min(&self, queue: &ConsumeQueue, log_min: u64) -> Result<(), StoreError> {
         let max = queue.max_offset();
         let first = {
             let inner = queue.inner.lock();
@@ -475,7 +479,7 @@ impl ConsumeQueues {
                 .record_from(queue, i)
                 .is_none_or(|(_, u)| (u.phy_offset as u64) < log_min))
         })
-        .map_err(|e| Error::io("read", &queue.dir, e))?;
+        .map_err(|e| StoreError::io("read", &queue.dir, e))?;
         // Skip fillers, which stand for no record.
         let min = self.record_from(queue, min).map_or(min, |(first, _)| first);
         queue.min.store(min, Ordering::Release);
@@ -483,10 +487,10 @@ impl ConsumeQueues {
     }
 
     /// Makes the loaded queues of a topic refuse or accept records.
-    pub(crate) fn refuse_topic(&self, topic: &str, refused: bool) {
+    pub(crate) fn set_topic_blocked(&self, topic: &str, refused: bool) {
         if let Some(queues) = self.topics.read().get(topic) {
             for slot in queues.values() {
-                if let Slot::Loaded(queue) = &*slot.read() {
+                if let QueueSlot::Loaded(queue) = &*slot.read() {
                     queue.mark(REFUSED, refused);
                 }
             }
@@ -494,7 +498,11 @@ impl ConsumeQueues {
     }
 
     /// Whether a queue of this topic has a record at or after `position`.
-    pub(crate) fn topic_reaches(&self, topic: &str, position: u64) -> Result<bool, Error> {
+    pub(crate) fn topic_has_records_from(
+        &self,
+        topic: &str,
+        position: u64,
+    ) -> Result<bool, StoreError> {
         let ids: Vec<i32> = match self.topics.read().get(topic) {
             Some(queues) => queues.keys().copied().collect(),
             None => return Ok(false),
@@ -512,7 +520,7 @@ impl ConsumeQueues {
     }
 
     /// Removes a topic's queues and their folder.
-    pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), Error> {
+    pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         let mut work = self.files.lock();
         let Some(queues) = self.topics.write().remove(topic) else {
             return Ok(());
@@ -521,7 +529,7 @@ impl ConsumeQueues {
             self.light.fetch_sub(1, Ordering::Relaxed);
         }
         for slot in queues.values() {
-            if let Slot::Loaded(queue) = &*slot.read() {
+            if let QueueSlot::Loaded(queue) = &*slot.read() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
                 let unwritten = (queue.max_offset() - inner.written).max(0) as usize;
@@ -539,13 +547,13 @@ impl ConsumeQueues {
         }
         let dir = self.root.join(topic);
         match fs::remove_dir_all(&dir) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", dir, e)),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
             _ => Ok(()),
         }
     }
 
     /// Deletes all queues before they are rebuilt from the log.
-    pub(crate) fn clear(&self) -> Result<(), Error> {
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
         for topic in self.names().into_keys() {
             self.delete_topic(&topic)?;
         }

@@ -11,12 +11,12 @@ pub trait Disk: Send + Sync + 'static {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
     fn sync_data(&self, file: &File) -> io::Result<()>;
     /// Removes a part of a file from the page cache, except data that is not written to disk yet.
-    fn let_go(&self, file: &File, at: u64, len: u64) {
-        crate::platform::let_go(file, at, len);
+    fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
+        crate::platform::drop_page_cache(file, at, len);
     }
     /// Syncs the whole file system that contains this folder. Returns `None` on systems that cannot do this; then each
     /// file must be synced.
-    fn sync_everything(&self, folder: &File) -> Option<io::Result<()>> {
+    fn sync_file_system(&self, folder: &File) -> Option<io::Result<()>> {
         crate::platform::sync_file_system(folder)
     }
     /// Usage of the file system that contains `path`; zeros if it cannot be determined.

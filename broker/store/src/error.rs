@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 /// Why a store could not be opened, or why an operation on its files failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum StoreError {
     #[error("{action} {path}")]
     Io {
         action: &'static str,
@@ -22,10 +22,10 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
-    NotWritable(#[from] NotWritable),
+    NotWritable(#[from] NotWritableReason),
 }
 
-impl Error {
+impl StoreError {
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io {
             action,
@@ -50,7 +50,7 @@ impl Error {
 
 /// Why the store accepts no writes at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotWritable {
+pub enum NotWritableReason {
     /// The disk is fuller than `diskSpaceWarningLevelRatio`, or a write found no space. The store recovers from this by
     /// itself.
     #[error("the disk is full: {0}")]
@@ -65,7 +65,7 @@ pub enum NotWritable {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
     #[error(transparent)]
-    NotWritable(#[from] NotWritable),
+    NotWritable(#[from] NotWritableReason),
     /// Flow control: the buffer for the end of the log is full, or too many bytes wait to be written to disk.
     #[error("the store is busy: {0}")]
     Busy(&'static str),

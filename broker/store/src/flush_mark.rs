@@ -3,7 +3,7 @@
 //! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and a later fdatasync
 //! succeeds without writing it; a power cut then loses it. So after a process died, a successful sync says nothing
 //! about data behind the last sync that the dead process completed. That data is written again first
-//! ([`Segments::rewrite`]).
+//! ([`LogSegments::rewrite`]).
 //!
 //! For queues and index this effort is not needed: after a failure their pages are removed from the page cache, and
 //! missing content is rebuilt from the log.
@@ -14,7 +14,7 @@
 //!
 //! The file is never synced, because it is only valid together with the page cache that it describes.
 //!
-//! [`Segments::rewrite`]: crate::segment::Segments::rewrite
+//! [`LogSegments::rewrite`]: crate::segment::Segments::rewrite
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 use crate::checkpoint::boot_id;
 use crate::disk::{Disk, read_full_at};
-use crate::error::Error;
+use crate::error::StoreError;
 
 const MAGIC: &[u8; 8] = b"RCflsh01";
 const LEN: usize = 8 + 16 + 8 + 1 + 4;
@@ -33,14 +33,14 @@ const FILE: &str = "flushed";
 
 /// What the last process saved, if the machine was not restarted since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Noted {
+pub(crate) struct FlushMarkState {
     /// The log was synced up to this position.
     pub(crate) flushed: u64,
     /// A write or a sync failed. Data that was not synced can disappear when it leaves the page cache.
     pub(crate) failed: bool,
 }
 
-impl Noted {
+impl FlushMarkState {
     fn encode(self, boot: [u8; 16]) -> [u8; LEN] {
         let mut out = [0; LEN];
         out[..8].copy_from_slice(MAGIC);
@@ -53,14 +53,14 @@ impl Noted {
     }
 
     /// Reads the file of a store that a broker may be using. Returns `None` if it says nothing about this boot.
-    pub(crate) fn read(root: &Path) -> Result<Option<Self>, Error> {
+    pub(crate) fn read(root: &Path) -> Result<Option<Self>, StoreError> {
         let path = root.join(FILE);
         match fs::read(&path) {
             Ok(bytes) => Ok(bytes
                 .first_chunk()
                 .and_then(|bytes| Self::decode(bytes, boot_id()))),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(Error::io("read", path, e)),
+            Err(e) => Err(StoreError::io("read", path, e)),
         }
     }
 
@@ -77,16 +77,16 @@ impl Noted {
     }
 }
 
-pub(crate) struct FlushMark {
+pub(crate) struct FlushMarkFile {
     path: PathBuf,
     file: File,
     boot: [u8; 16],
-    noted: Mutex<Noted>,
+    noted: Mutex<FlushMarkState>,
 }
 
-impl FlushMark {
-    /// Opens the file in this folder and returns what it says. Call [`FlushMark::begin`] before writing to the log.
-    pub(crate) fn open(root: &Path) -> Result<(Self, Option<Noted>), Error> {
+impl FlushMarkFile {
+    /// Opens the file in this folder and returns what it says. Call [`FlushMarkFile::begin`] before writing to the log.
+    pub(crate) fn open(root: &Path) -> Result<(Self, Option<FlushMarkState>), StoreError> {
         let path = root.join(FILE);
         let file = OpenOptions::new()
             .read(true)
@@ -94,16 +94,16 @@ impl FlushMark {
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(|e| Error::io("open", &path, e))?;
+            .map_err(|e| StoreError::io("open", &path, e))?;
         let mut bytes = [0; LEN];
-        read_full_at(&file, &mut bytes, 0).map_err(|e| Error::io("read", &path, e))?;
+        read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
-        let noted = Noted::decode(&bytes, boot);
+        let noted = FlushMarkState::decode(&bytes, boot);
         let mark = Self {
             path,
             file,
             boot,
-            noted: Mutex::new(noted.unwrap_or(Noted {
+            noted: Mutex::new(noted.unwrap_or(FlushMarkState {
                 flushed: 0,
                 failed: false,
             })),
@@ -111,27 +111,27 @@ impl FlushMark {
         Ok((mark, noted))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Noted)) -> Result<(), Error> {
+    fn change(&self, change: impl FnOnce(&mut FlushMarkState)) -> Result<(), StoreError> {
         let mut noted = self.noted.lock();
         change(&mut noted);
         self.write(*noted)
-            .map_err(|e| Error::io("write", &self.path, e))
+            .map_err(|e| StoreError::io("write", &self.path, e))
     }
 
-    fn write(&self, noted: Noted) -> io::Result<()> {
+    fn write(&self, noted: FlushMarkState) -> io::Result<()> {
         self.file.write_all_at(&noted.encode(self.boot), 0)
     }
 
     /// Starts a new process's record: the log is on disk up to `flushed`. A failure of the last process stays recorded
     /// until a sync succeeds.
-    pub(crate) fn begin(&self, flushed: u64) -> Result<(), Error> {
+    pub(crate) fn begin(&self, flushed: u64) -> Result<(), StoreError> {
         self.change(|noted| noted.flushed = flushed)
     }
 
     /// Records a successful sync. If this fails on a full disk, the file keeps an older position, which is safe.
-    pub(crate) fn synced(&self, flushed: u64) {
+    pub(crate) fn record_sync(&self, flushed: u64) {
         let noted = self.change(|noted| {
-            *noted = Noted {
+            *noted = FlushMarkState {
                 flushed,
                 failed: false,
             }
@@ -142,12 +142,12 @@ impl FlushMark {
     }
 
     /// Records that the log will be written again from this position on.
-    pub(crate) fn cut(&self, position: u64) -> Result<(), Error> {
+    pub(crate) fn record_truncation(&self, position: u64) -> Result<(), StoreError> {
         self.change(|noted| noted.flushed = noted.flushed.min(position))
     }
 
     /// Records that a write or a sync failed.
-    pub(crate) fn failed(&self) {
+    pub(crate) fn record_failure(&self) {
         if let Err(error) = self.change(|noted| noted.failed = true) {
             tracing::warn!(%error, "could not save that the disk failed");
         }
@@ -155,7 +155,7 @@ impl FlushMark {
 }
 
 /// Removes all files below this folder from the page cache, so that they are read from disk again.
-pub(crate) fn forget_cached(folder: &Path, disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn drop_dir_page_cache(folder: &Path, disk: &dyn Disk) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -164,7 +164,7 @@ pub(crate) fn forget_cached(folder: &Path, disk: &dyn Disk) -> io::Result<()> {
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            forget_cached(&entry.path(), disk)?;
+            drop_dir_page_cache(&entry.path(), disk)?;
             continue;
         }
         let file = File::open(entry.path())?;
@@ -173,7 +173,7 @@ pub(crate) fn forget_cached(folder: &Path, disk: &dyn Disk) -> io::Result<()> {
         if let Err(error) = disk.sync_data(&file) {
             tracing::warn!(%error, path = %entry.path().display(), "a file could not be synced");
         }
-        disk.let_go(&file, 0, file.metadata()?.len());
+        disk.drop_page_cache(&file, 0, file.metadata()?.len());
     }
     Ok(())
 }
@@ -185,31 +185,31 @@ mod tests {
     #[test]
     fn a_mark_speaks_of_this_run_of_the_kernel_only_and_not_when_it_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let (mark, none) = FlushMark::open(dir.path()).unwrap();
+        let (mark, none) = FlushMarkFile::open(dir.path()).unwrap();
         assert_eq!(none, None);
         mark.begin(5).unwrap();
-        mark.synced(9);
-        mark.failed();
-        let noted = Noted {
+        mark.record_sync(9);
+        mark.record_failure();
+        let noted = FlushMarkState {
             flushed: 9,
             failed: true,
         };
-        let (mark, read) = FlushMark::open(dir.path()).unwrap();
+        let (mark, read) = FlushMarkFile::open(dir.path()).unwrap();
         assert_eq!(read, Some(noted));
         mark.begin(7).unwrap();
-        mark.cut(8).unwrap();
-        assert!(FlushMark::open(dir.path()).unwrap().1.unwrap().failed);
-        mark.synced(7);
-        mark.cut(6).unwrap();
-        let (_, read) = FlushMark::open(dir.path()).unwrap();
+        mark.record_truncation(8).unwrap();
+        assert!(FlushMarkFile::open(dir.path()).unwrap().1.unwrap().failed);
+        mark.record_sync(7);
+        mark.record_truncation(6).unwrap();
+        let (_, read) = FlushMarkFile::open(dir.path()).unwrap();
         assert_eq!(read.map(|n| (n.flushed, n.failed)), Some((6, false)));
         let bytes = noted.encode([7; 16]);
-        assert_eq!(Noted::decode(&bytes, [7; 16]), Some(noted));
-        assert_eq!(Noted::decode(&bytes, [8; 16]), None);
+        assert_eq!(FlushMarkState::decode(&bytes, [7; 16]), Some(noted));
+        assert_eq!(FlushMarkState::decode(&bytes, [8; 16]), None);
         for at in 0..LEN {
             let mut bad = bytes;
             bad[at] ^= 1;
-            assert_eq!(Noted::decode(&bad, [7; 16]), None, "byte {at}");
+            assert_eq!(FlushMarkState::decode(&bad, [7; 16]), None, "byte {at}");
         }
     }
 }

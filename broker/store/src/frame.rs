@@ -24,9 +24,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::error::{Error, PutError};
+use crate::error::{PutError, StoreError};
 use crate::record::{i32_at, i64_at};
-use crate::segment::{Segments, file_name};
+use crate::segment::{LogSegments, file_name};
 use crate::slot_file::SlotFile;
 
 /// Size of a frame's header in bytes.
@@ -43,7 +43,7 @@ const WALK_BUFFER: usize = 1 << 20;
 
 /// One entry of the Raft log, without its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Frame {
+pub struct RaftFrame {
     /// Index in the Raft log. Each entry's index is one higher than the last.
     pub index: u64,
     /// Term of the leader that created the entry.
@@ -52,13 +52,13 @@ pub struct Frame {
     pub position: u64,
     /// Size of header and body.
     pub len: u32,
-    /// [`Frame::RECORDS`] for messages. All other kinds are defined by the Raft implementation.
+    /// [`RaftFrame::RECORDS`] for messages. All other kinds are defined by the Raft implementation.
     pub kind: u32,
     /// CRC-32 of the body.
     pub crc: u32,
 }
 
-impl Frame {
+impl RaftFrame {
     /// The body is a batch of records. Queues and index skip all other kinds.
     pub const RECORDS: u32 = 0;
     /// The entry means nothing.
@@ -108,7 +108,7 @@ impl Frame {
     }
 
     /// Whether `bytes` are this frame's header and undamaged body.
-    pub fn vouches_for(&self, bytes: &[u8]) -> bool {
+    pub fn verify(&self, bytes: &[u8]) -> bool {
         bytes.len() == self.len as usize
             && Self::parse(bytes) == Some(*self)
             && crc32fast::hash(&bytes[FRAME_HEADER..]) == self.crc
@@ -135,29 +135,29 @@ pub struct EntryId {
 }
 
 /// Called under the append lock before a batch becomes a frame. The Raft leader counts the entry or rejects it.
-pub trait FrameStamp: Send + Sync {
+pub trait FrameAppendHook: Send + Sync {
     /// The frame of `entry` will start at `position` and have `len` bytes. After `Ok`, the append cannot fail any more.
     fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError>;
 }
 
 /// The position of each entry. Everything except `compacted` is a cache of the log's content.
 pub(crate) struct FrameTable {
-    log: Arc<Segments>,
+    log: Arc<LogSegments>,
     /// Locked while the tables' files or `compacted` are written or removed, so that they match the tables at that
     /// moment. Lock it before `inner`.
-    files: Mutex<Compacted>,
-    inner: Mutex<Inner>,
+    files: Mutex<CompactedMarkFile>,
+    inner: Mutex<FrameTableInner>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct FrameTableInner {
     /// The last entry that is no longer in the log.
     compacted: EntryId,
     /// Position of the entry after `compacted`.
     start: u64,
     last: EntryId,
     segments: VecDeque<SegmentFrames>,
-    recent: VecDeque<Frame>,
+    recent: VecDeque<RaftFrame>,
 }
 
 struct SegmentFrames {
@@ -172,8 +172,8 @@ struct SegmentFrames {
 
 /// Prepares the log before recovery: completes deletions that `compacted` announced before a crash, and sets the start
 /// position of an empty log.
-pub(crate) fn prepare(log: &Segments) -> Result<Compacted, Error> {
-    let file = Compacted::open(log.dir())?;
+pub(crate) fn prepare(log: &LogSegments) -> Result<CompactedMarkFile, StoreError> {
+    let file = CompactedMarkFile::open(log.dir())?;
     let (compacted, position) = (file.entry, file.position);
     let bases: Vec<u64> = log.all().iter().map(|s| s.base).collect();
     let mut begins = Vec::new();
@@ -205,7 +205,7 @@ pub(crate) fn prepare(log: &Segments) -> Result<Compacted, Error> {
 /// Returns the end of the last entry, for a log that was scanned up to `end`. Padding after the last entry does not
 /// count unless another entry follows. The position of the next entry must depend only on the last one, or the members'
 /// logs would differ.
-pub(crate) fn unpadded_end(log: &Segments, end: u64) -> Result<u64, Error> {
+pub(crate) fn unpadded_end(log: &LogSegments, end: u64) -> Result<u64, StoreError> {
     if !end.is_multiple_of(log.size()) || end <= log.min() {
         return Ok(end);
     }
@@ -220,13 +220,17 @@ pub(crate) fn unpadded_end(log: &Segments, end: u64) -> Result<u64, Error> {
 
 impl FrameTable {
     /// Opens the table of a log that ends at `end`, which must be the end of a frame.
-    pub(crate) fn open(log: Arc<Segments>, file: Compacted, end: u64) -> Result<Self, Error> {
+    pub(crate) fn open(
+        log: Arc<LogSegments>,
+        file: CompactedMarkFile,
+        end: u64,
+    ) -> Result<Self, StoreError> {
         let compacted = file.entry;
-        let mut inner = Inner {
+        let mut inner = FrameTableInner {
             compacted,
             start: log.min(),
             last: compacted,
-            ..Inner::default()
+            ..FrameTableInner::default()
         };
         let bases: Vec<u64> = log
             .all()
@@ -236,7 +240,7 @@ impl FrameTable {
             .collect();
         for &base in &bases {
             let first = frame_at(&log, base)?.ok_or_else(|| {
-                Error::Damaged(format!(
+                StoreError::Damaged(format!(
                     "log file {} does not start with a Raft entry",
                     log.dir().join(file_name(base)).display()
                 ))
@@ -258,7 +262,7 @@ impl FrameTable {
                 inner.segments[i].first.index,
             );
             if after <= before {
-                return Err(Error::Damaged(format!(
+                return Err(StoreError::Damaged(format!(
                     "log file {} starts with entry {after}, but the previous file starts with {before}",
                     file_name(inner.segments[i].base)
                 )));
@@ -268,7 +272,7 @@ impl FrameTable {
         if let Some(first) = inner.segments.front()
             && first.first.index != compacted.index + 1
         {
-            return Err(Error::Damaged(format!(
+            return Err(StoreError::Damaged(format!(
                 "the log starts with entry {}, but entries were deleted only up to {}",
                 first.first.index, compacted.index
             )));
@@ -278,7 +282,7 @@ impl FrameTable {
             let last_at = segment.base + u64::from(offsets.last().copied().unwrap_or(0));
             let last = frame_at(&log, last_at)?
                 .filter(|f| f.end() == end || (f.end() < end && end == segment.base + log.size()))
-                .ok_or_else(|| Error::Damaged(format!("no entry ends at {end}")))?;
+                .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
             inner.last = EntryId {
                 index: last.index,
                 term: last.term,
@@ -308,7 +312,7 @@ impl FrameTable {
     }
 
     /// Adds a frame that was just appended. Called under the append lock.
-    pub(crate) fn push(&self, frame: Frame) {
+    pub(crate) fn push(&self, frame: RaftFrame) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last.index + 1);
         let id = EntryId {
@@ -343,8 +347,8 @@ impl FrameTable {
     pub(crate) fn truncate_to(
         &self,
         position: u64,
-        read: impl Fn(u64) -> Result<Option<Frame>, Error>,
-    ) -> Result<(), Error> {
+        read: impl Fn(u64) -> Result<Option<RaftFrame>, StoreError>,
+    ) -> Result<(), StoreError> {
         let _files = self.files.lock();
         let mut inner = self.inner.lock();
         while inner.recent.back().is_some_and(|f| f.position >= position) {
@@ -380,7 +384,7 @@ impl FrameTable {
                 let frame = match inner.recent.back() {
                     Some(recent) if recent.position == at => *recent,
                     _ => read(at)?.ok_or_else(|| {
-                        Error::Damaged(format!("no entry starts at {at} of the log"))
+                        StoreError::Damaged(format!("no entry starts at {at} of the log"))
                     })?,
                 };
                 EntryId {
@@ -393,12 +397,12 @@ impl FrameTable {
     }
 
     /// Saves that the whole log is about to be replaced by one that continues after `entry`, at `position`.
-    pub(crate) fn will_start_after(&self, entry: EntryId, position: u64) -> Result<(), Error> {
+    pub(crate) fn prepare_reset(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
         self.files.lock().save(entry, position)
     }
 
     /// Empties the table. The log continues after `entry`, at `position`.
-    pub(crate) fn start_after(&self, entry: EntryId, position: u64) -> Result<(), Error> {
+    pub(crate) fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
         let _files = self.files.lock();
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
@@ -411,7 +415,7 @@ impl FrameTable {
     }
 
     /// Returns the position of an entry, or the frame itself if it is one of the newest.
-    fn locate(&self, index: u64) -> Result<Option<Result<Frame, u64>>, Error> {
+    fn locate(&self, index: u64) -> Result<Option<Result<RaftFrame, u64>>, StoreError> {
         let mut inner = self.inner.lock();
         if index <= inner.compacted.index || index > inner.last.index {
             return Ok(None);
@@ -443,8 +447,8 @@ impl FrameTable {
     pub(crate) fn frame(
         &self,
         index: u64,
-        read: impl Fn(u64) -> Result<Option<Frame>, Error>,
-    ) -> Result<Option<Frame>, Error> {
+        read: impl Fn(u64) -> Result<Option<RaftFrame>, StoreError>,
+    ) -> Result<Option<RaftFrame>, StoreError> {
         for _ in 0..2 {
             let position = match self.locate(index)? {
                 None => return Ok(None),
@@ -455,9 +459,9 @@ impl FrameTable {
                 return Ok(Some(frame));
             }
             // The table of this segment was damaged. Rebuild it from the log.
-            self.forget_tables()?;
+            self.remove_sidecars()?;
         }
-        Err(Error::Damaged(format!(
+        Err(StoreError::Damaged(format!(
             "entry {index} is not at its position in the log"
         )))
     }
@@ -466,8 +470,8 @@ impl FrameTable {
     pub(crate) fn term(
         &self,
         index: u64,
-        read: impl Fn(u64) -> Result<Option<Frame>, Error>,
-    ) -> Result<Option<u64>, Error> {
+        read: impl Fn(u64) -> Result<Option<RaftFrame>, StoreError>,
+    ) -> Result<Option<u64>, StoreError> {
         {
             let inner = self.inner.lock();
             if index == inner.compacted.index {
@@ -491,8 +495,8 @@ impl FrameTable {
     pub(crate) fn index_below(
         &self,
         position: u64,
-        read: impl Fn(u64) -> Result<Option<Frame>, Error>,
-    ) -> Result<u64, Error> {
+        read: impl Fn(u64) -> Result<Option<RaftFrame>, StoreError>,
+    ) -> Result<u64, StoreError> {
         let (at, first, next) = {
             let mut inner = self.inner.lock();
             if let Some(last) = inner.recent.back()
@@ -532,8 +536,8 @@ impl FrameTable {
     /// follows.
     pub(crate) fn compact(
         &self,
-        read: impl Fn(u64) -> Result<Option<Frame>, Error>,
-    ) -> Result<bool, Error> {
+        read: impl Fn(u64) -> Result<Option<RaftFrame>, StoreError>,
+    ) -> Result<bool, StoreError> {
         // First entry and start position of the second segment.
         let second = || {
             let inner = self.inner.lock();
@@ -569,7 +573,7 @@ impl FrameTable {
     }
 
     /// Saves new entries of the tables. They are not synced, because they can be rebuilt from the log.
-    pub(crate) fn save(&self) -> Result<(), Error> {
+    pub(crate) fn save(&self) -> Result<(), StoreError> {
         let _files = self.files.lock();
         let mut work = Vec::new();
         {
@@ -596,7 +600,7 @@ impl FrameTable {
                     .open(&path)?;
                 file.write_all_at(&bytes, 4 * from as u64)
             };
-            write().map_err(|e| Error::io("write", &path, e))?;
+            write().map_err(|e| StoreError::io("write", &path, e))?;
             let mut inner = self.inner.lock();
             if let Some(segment) = inner.segments.iter_mut().find(|s| s.base == base) {
                 segment.saved = to;
@@ -625,7 +629,12 @@ impl FrameTable {
         Ok(())
     }
 
-    fn loaded(&self, inner: &mut Inner, at: usize, end: Option<u64>) -> Result<(), Error> {
+    fn loaded(
+        &self,
+        inner: &mut FrameTableInner,
+        at: usize,
+        end: Option<u64>,
+    ) -> Result<(), StoreError> {
         let segment = &mut inner.segments[at];
         if segment.offsets.is_none() {
             let (offsets, saved) = load(&self.log, segment.base, segment.first.index, end)?;
@@ -636,7 +645,7 @@ impl FrameTable {
         Ok(())
     }
 
-    fn forget_tables(&self) -> Result<(), Error> {
+    fn remove_sidecars(&self) -> Result<(), StoreError> {
         let _files = self.files.lock();
         let mut inner = self.inner.lock();
         let last = inner.segments.len().saturating_sub(1);
@@ -657,30 +666,30 @@ fn sidecar_name(base: u64) -> String {
     format!("{}.frames", file_name(base))
 }
 
-fn remove(path: &Path) -> Result<(), Error> {
+fn remove(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, e)),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", path, e)),
         _ => Ok(()),
     }
 }
 
 /// Reads the header of the frame at `position`.
-pub(crate) fn frame_at(log: &Segments, position: u64) -> Result<Option<Frame>, Error> {
+pub(crate) fn frame_at(log: &LogSegments, position: u64) -> Result<Option<RaftFrame>, StoreError> {
     let mut header = [0; FRAME_HEADER];
     let n = log
         .read(position, &mut header)
-        .map_err(|e| Error::io("read", log.dir(), e))?;
-    Ok(Frame::parse(&header[..n]).filter(|f| f.position == position))
+        .map_err(|e| StoreError::io("read", log.dir(), e))?;
+    Ok(RaftFrame::parse(&header[..n]).filter(|f| f.position == position))
 }
 
 /// Loads the table of one segment. It uses the saved file as far as the file is valid, and the log for the rest. Also
 /// returns how many entries came from the file.
 fn load(
-    log: &Segments,
+    log: &LogSegments,
     base: u64,
     first_index: u64,
     end: Option<u64>,
-) -> Result<(Vec<u32>, usize), Error> {
+) -> Result<(Vec<u32>, usize), StoreError> {
     let limit = end.unwrap_or(u64::MAX).min(base + log.size());
     let bytes = fs::read(log.dir().join(sidecar_name(base))).unwrap_or_default();
     let mut offsets: Vec<u32> = bytes
@@ -709,7 +718,7 @@ fn load(
             buffer.resize(WALK_BUFFER, 0);
             let n = log
                 .read(at, &mut buffer)
-                .map_err(|e| Error::io("read", log.dir(), e))?;
+                .map_err(|e| StoreError::io("read", log.dir(), e))?;
             held = at..at + n as u64;
         }
         let begin = (at - held.start) as usize;
@@ -721,7 +730,7 @@ fn load(
             break;
         };
         let expected = first_index + offsets.len() as u64;
-        match Frame::parse(bytes) {
+        match RaftFrame::parse(bytes) {
             Some(f) if f.position == at && f.index == expected && f.end() <= limit => {
                 offsets.push((at - base) as u32);
                 at = f.end();
@@ -743,15 +752,19 @@ fn encode_compacted(entry: EntryId, position: u64) -> Vec<u8> {
 }
 
 /// Writes the file for a log that no broker uses.
-pub(crate) fn note_compacted(dir: &Path, entry: EntryId, position: u64) -> Result<(), Error> {
+pub(crate) fn write_compacted_mark(
+    dir: &Path,
+    entry: EntryId,
+    position: u64,
+) -> Result<(), StoreError> {
     let path = dir.join(COMPACTED_FILE);
     let saved = SlotFile::new(path.clone()).save(&encode_compacted(entry, position));
-    saved.map_err(|e| Error::io("write", path, e))
+    saved.map_err(|e| StoreError::io("write", path, e))
 }
 
 /// The file `compacted`, which says which entries were deleted. It must be written before files are deleted, so it is a
 /// [`SlotFile`], which can be written on a full disk.
-pub(crate) struct Compacted {
+pub(crate) struct CompactedMarkFile {
     path: PathBuf,
     file: SlotFile,
     /// The last deleted entry.
@@ -760,16 +773,16 @@ pub(crate) struct Compacted {
     position: u64,
 }
 
-impl Compacted {
-    fn open(dir: &Path) -> Result<Self, Error> {
+impl CompactedMarkFile {
+    fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(COMPACTED_FILE);
         let (entry, position) = match SlotFile::read(&path) {
             Ok(Some(bytes)) => Self::decode(&bytes),
             Ok(None) => Some(Default::default()),
             Err(e) if e.kind() == io::ErrorKind::InvalidData => None,
-            Err(e) => return Err(Error::io("read", path, e)),
+            Err(e) => return Err(StoreError::io("read", path, e)),
         }
-        .ok_or_else(|| Error::Damaged(format!("{} is damaged", path.display())))?;
+        .ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))?;
         let mut compacted = Self {
             file: SlotFile::new(path.clone()),
             path,
@@ -791,10 +804,10 @@ impl Compacted {
         (bytes.len() == COMPACTED).then_some((entry, position))
     }
 
-    fn save(&mut self, entry: EntryId, position: u64) -> Result<(), Error> {
+    fn save(&mut self, entry: EntryId, position: u64) -> Result<(), StoreError> {
         self.file
             .save(&encode_compacted(entry, position))
-            .map_err(|e| Error::io("write", &self.path, e))?;
+            .map_err(|e| StoreError::io("write", &self.path, e))?;
         (self.entry, self.position) = (entry, position);
         Ok(())
     }
@@ -804,13 +817,13 @@ impl Compacted {
 mod tests {
     use super::*;
 
-    fn frame() -> Frame {
-        Frame {
+    fn frame() -> RaftFrame {
+        RaftFrame {
             index: 7,
             term: 3,
             position: 4096,
             len: 53,
-            kind: Frame::RECORDS,
+            kind: RaftFrame::RECORDS,
             crc: crc32fast::hash(b"hello"),
         }
     }
@@ -819,13 +832,13 @@ mod tests {
     fn a_header_reads_back_and_vouches_for_its_body_alone() {
         let mut bytes = frame().header().to_vec();
         bytes.extend_from_slice(b"hello");
-        assert_eq!(Frame::parse(&bytes), Some(frame()));
-        assert!(frame().vouches_for(&bytes));
+        assert_eq!(RaftFrame::parse(&bytes), Some(frame()));
+        assert!(frame().verify(&bytes));
         for i in 0..bytes.len() {
             let mut other = bytes.clone();
             other[i] ^= 0x10;
-            assert!(!frame().vouches_for(&other), "byte {i}");
-            assert!(!frame().vouches_for(&bytes[..i]));
+            assert!(!frame().verify(&other), "byte {i}");
+            assert!(!frame().verify(&bytes[..i]));
         }
     }
 
@@ -836,7 +849,7 @@ mod tests {
             if marked && bytes.len() >= 4 {
                 bytes[..4].copy_from_slice(&FRAME_MAGIC.to_be_bytes());
             }
-            let _ = Frame::parse(&bytes);
+            let _ = RaftFrame::parse(&bytes);
         }
     }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use crate::checkpoint::CheckpointFiles;
 use crate::clock::SystemClock;
-use crate::consume_queue::{ConsumeQueues, CqUnit, UNIT};
+use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT};
 use crate::disk::RealDisk;
-use crate::index_file::{IndexRequest, IndexService, Stop};
+use crate::index_file::{IndexRequest, IndexService, IndexShutdownKind};
 use crate::queue_table;
-use crate::record::{self, Peek, Record};
-use crate::segment::{Segments, file_name};
+use crate::record::{self, PeekedRecord, StoredRecord};
+use crate::segment::{LogSegments, file_name};
 
 const SEGMENT: u64 = 4096;
 const QUEUE_FILE: u64 = 10 * UNIT as u64;
@@ -23,7 +23,10 @@ const MAX_INDEX: u32 = 40;
 /// Parses one record.
 pub fn record(bytes: &[u8]) {
     let _ = record::store_timestamp(bytes);
-    let (checked, unchecked) = (Record::parse(bytes, true), Record::parse(bytes, false));
+    let (checked, unchecked) = (
+        StoredRecord::parse(bytes, true),
+        StoredRecord::parse(bytes, false),
+    );
     let Some(record) = unchecked else {
         assert!(
             checked.is_none(),
@@ -32,11 +35,14 @@ pub fn record(bytes: &[u8]) {
         return;
     };
     assert!(record.size <= bytes.len());
-    assert_eq!(record::peek(bytes), Peek::Record { size: record.size });
-    let whole = &bytes[..record.size];
-    assert!(Record::parse(&whole[..record.size - 1], false).is_none());
     assert_eq!(
-        record::is_sound(whole, record.phy_offset),
+        record::peek(bytes),
+        PeekedRecord::Record { size: record.size }
+    );
+    let whole = &bytes[..record.size];
+    assert!(StoredRecord::parse(&whole[..record.size - 1], false).is_none());
+    assert_eq!(
+        record::is_valid(whole, record.phy_offset),
         checked.is_some(),
         "the short check and the whole one agree"
     );
@@ -49,15 +55,15 @@ pub fn record(bytes: &[u8]) {
 }
 
 /// Writes a log of 20 records, 100 bytes each, and returns their units.
-fn small_log(dir: &Path) -> (Arc<Segments>, Vec<CqUnit>) {
-    let log = Segments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
+fn small_log(dir: &Path) -> (Arc<LogSegments>, Vec<CqUnit>) {
+    let log = LogSegments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
     let log = Arc::new(log.unwrap_or_else(|e| panic!("{e}")));
     let segment = log.ensure(0).unwrap_or_else(|e| panic!("{e}"));
     let mut units = Vec::new();
     for offset in 0..20i64 {
         let mut bytes = Vec::new();
         let host = ([127, 0, 0, 1], 10911).into();
-        let fields = record::Fields {
+        let fields = record::RecordFields {
             topic: "t",
             queue_id: 0,
             flag: 0,
@@ -70,7 +76,7 @@ fn small_log(dir: &Path) -> (Arc<Segments>, Vec<CqUnit>) {
             body: b"body",
             properties: b"",
         };
-        let mut encoded = record::Encoded::new(&fields);
+        let mut encoded = record::EncodedRecord::new(&fields);
         let position = offset as u64 * encoded.size as u64;
         encoded.write(offset, position, 1_000, |piece| {
             bytes.extend_from_slice(piece)
@@ -91,7 +97,7 @@ pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
     };
-    let dir = folder();
+    let dir = temp_dir();
     let (log, units) = small_log(dir.path());
     let queue_dir = dir.path().join("consumequeue/t/0");
     let base = u64::from(shape % 3) * QUEUE_FILE;
@@ -119,7 +125,7 @@ pub fn queue(bytes: &[u8]) {
     made.unwrap_or_else(|e| panic!("{e}"));
     let root = dir.path().join("consumequeue");
     let disk = Arc::new(RealDisk);
-    let queues = ConsumeQueues::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000]);
+    let queues = ConsumeQueueStore::open(root, QUEUE_FILE, disk, log.clone(), 16, vec![1_000]);
     let Ok(queues) = queues else { return };
     let log_end = 20 * units[0].size as u64;
     queues.set_log_end(log_end);
@@ -150,7 +156,7 @@ pub fn index(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
     };
-    let dir = folder();
+    let dir = temp_dir();
     let len = 40 + SLOTS as usize * 4 + MAX_INDEX as usize * 20;
     let mut content = content.to_vec();
     content.resize(len, 0);
@@ -163,9 +169,9 @@ pub fn index(bytes: &[u8]) {
     let written = fs::write(dir.path().join("20261121000000000"), &content);
     written.unwrap_or_else(|e| panic!("{e}"));
     let stop = match shape % 3 {
-        0 => Stop::Clean,
-        1 => Stop::Killed,
-        _ => Stop::PowerLost(u64::from(shape)),
+        0 => IndexShutdownKind::Clean,
+        1 => IndexShutdownKind::Killed,
+        _ => IndexShutdownKind::PowerLost(u64::from(shape)),
     };
     let open = |stop| {
         let (disk, clock) = (Arc::new(RealDisk), Arc::new(SystemClock));
@@ -190,7 +196,7 @@ pub fn index(bytes: &[u8]) {
     assert_eq!(found.first(), Some(&newest), "a new entry is found");
     let _ = (service.write(), service.sync());
     drop(service);
-    if let Ok(again) = open(Stop::Clean) {
+    if let Ok(again) = open(IndexShutdownKind::Clean) {
         let found = again.query(3, 64, 5_000, 5_999).unwrap_or_default();
         assert_eq!(
             found.first(),
@@ -207,7 +213,7 @@ pub fn checkpoint(bytes: &[u8]) {
     if let Some(table) = queue_table::decode(bytes) {
         assert!(table.queues.len() <= bytes.len() / 22);
     }
-    let dir = folder();
+    let dir = temp_dir();
     let (first, second) = bytes.split_at(bytes.len().min(40));
     let written = fs::write(dir.path().join("checkpoint"), first)
         .and_then(|()| fs::write(dir.path().join("offsets"), second));
@@ -226,7 +232,7 @@ pub fn checkpoint(bytes: &[u8]) {
 }
 
 /// Creates a temporary folder, in memory if possible, because a fuzzer creates thousands per second.
-fn folder() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     let shared = Path::new("/dev/shm");
     let made = if shared.is_dir() {
         tempfile::tempdir_in(shared)

@@ -4,17 +4,17 @@
 use std::cell::RefCell;
 use std::sync::atomic::Ordering;
 
-use crate::cold::{self, Run};
+use crate::cold_read::{self, CoalescedRead};
 use crate::consume_queue::{CqUnit, UNIT};
-use crate::live::Live;
-use crate::put::Arrival;
+use crate::dynamic_config::DynamicConfig;
+use crate::put::MessageArrival;
 use crate::record;
-use crate::store::Store;
+use crate::store::MessageStore;
 use bytes::BytesMut;
 
 /// Results of upstream's `GetMessageStatus`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GetStatus {
+pub enum GetMessageStatus {
     Found,
     NoMatchedMessage,
     MessageWasRemoving,
@@ -33,7 +33,7 @@ pub trait PropertyFilter: Sync {
 }
 
 #[derive(Clone, Copy)]
-pub enum Filter<'a> {
+pub enum MessageFilter<'a> {
     All,
     /// Hashes of the wanted tags, sign-extended to 64 bits.
     Tags(&'a [i64]),
@@ -43,19 +43,19 @@ pub enum Filter<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub struct GetRequest<'a> {
+pub struct GetMessageRequest<'a> {
     pub topic: &'a str,
     pub queue_id: i32,
     pub offset: i64,
     pub max_count: u32,
     /// Additional limit besides the store's own limits; `usize::MAX` for none.
     pub max_bytes: usize,
-    pub filter: Filter<'a>,
+    pub filter: MessageFilter<'a>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GetResult {
-    pub status: GetStatus,
+pub struct GetMessageResult {
+    pub status: GetMessageStatus,
     pub next_begin_offset: i64,
     pub min_offset: i64,
     pub max_offset: i64,
@@ -67,8 +67,8 @@ pub struct GetResult {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GetOutcome {
-    Done(GetResult),
+pub enum GetMessageOutcome {
+    Done(GetMessageResult),
     /// The first record is not in memory, or a filter by properties has many messages to look at. Call
     /// `get_message_cold` from a thread that may block.
     Cold,
@@ -86,25 +86,27 @@ const QUICK_FILTER_MESSAGES: usize = 500;
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
 /// Units looked at in one go.
 const STEP: usize = 128;
-impl Filter<'_> {
-    fn by_tags_code(&self, tags_code: i64) -> bool {
+impl MessageFilter<'_> {
+    fn matches_tags_code(&self, tags_code: i64) -> bool {
         match self {
-            Filter::Tags(wanted) | Filter::ExactTags(wanted, _) => wanted.contains(&tags_code),
-            Filter::All | Filter::Properties(_) => true,
+            MessageFilter::Tags(wanted) | MessageFilter::ExactTags(wanted, _) => {
+                wanted.contains(&tags_code)
+            }
+            MessageFilter::All | MessageFilter::Properties(_) => true,
         }
     }
 
     /// Whether a unit stands for a record that may be wanted.
-    fn by_unit(&self, unit: &CqUnit) -> bool {
-        unit.is_written() && !unit.is_filler() && self.by_tags_code(unit.tags_code)
+    fn matches_unit(&self, unit: &CqUnit) -> bool {
+        unit.is_written() && !unit.is_filler() && self.matches_tags_code(unit.tags_code)
     }
 
-    fn by_record(&self, record: &[u8]) -> bool {
+    fn matches_record(&self, record: &[u8]) -> bool {
         match self {
-            Filter::Properties(filter) | Filter::ExactTags(_, filter) => {
+            MessageFilter::Properties(filter) | MessageFilter::ExactTags(_, filter) => {
                 record::properties(record).is_some_and(|properties| filter.matches(properties))
             }
-            Filter::All | Filter::Tags(_) => true,
+            MessageFilter::All | MessageFilter::Tags(_) => true,
         }
     }
 }
@@ -113,49 +115,59 @@ thread_local! {
     static UNITS: RefCell<Vec<CqUnit>> = const { RefCell::new(Vec::new()) };
 }
 
-impl Store {
+impl MessageStore {
     /// Copies whole records from memory. Never reads a file.
-    pub fn get_message(&self, request: &GetRequest<'_>, out: &mut BytesMut) -> GetOutcome {
+    pub fn get_message(
+        &self,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+    ) -> GetMessageOutcome {
         let outcome = UNITS.with_borrow_mut(|units| self.get(request, out, None, units));
-        if let GetOutcome::Done(result) = &outcome {
+        if let GetMessageOutcome::Done(result) = &outcome {
             self.count(result);
         }
         outcome
     }
 
-    /// Like [`Store::get_message`], but also reads from disk and blocks.
-    pub fn get_message_cold(&self, request: &GetRequest<'_>, out: &mut BytesMut) -> GetResult {
-        let mut reader = self.cold_readers.take();
+    /// Like [`MessageStore::get_message`], but also reads from disk and blocks.
+    pub fn get_message_cold(
+        &self,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+    ) -> GetMessageResult {
+        let mut reader = self.cold_readers.acquire();
         let outcome = self.get(request, out, Some(&mut reader), &mut Vec::new());
         drop(reader);
         let result = match outcome {
-            GetOutcome::Done(result) => result,
-            GetOutcome::Cold => GetResult::without(GetStatus::ServiceNotAvailable, 0, 0, 0),
+            GetMessageOutcome::Done(result) => result,
+            GetMessageOutcome::Cold => {
+                GetMessageResult::without(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
+            }
         };
         self.count(&result);
         result
     }
 
     /// Whether a filter takes a message that has just arrived. True as well if memory does not hold it any more: a read will tell.
-    pub fn wants(&self, arrival: &Arrival, filter: &Filter<'_>) -> bool {
-        if !matches!(filter, Filter::Properties(_)) {
-            return filter.by_tags_code(arrival.tags_code);
+    pub fn matches_arrival(&self, arrival: &MessageArrival, filter: &MessageFilter<'_>) -> bool {
+        if !matches!(filter, MessageFilter::Properties(_)) {
+            return filter.matches_tags_code(arrival.tags_code);
         }
         let (from, size) = (arrival.phy_offset, arrival.size as usize);
         let mut wanted = None;
         let mut parts = Vec::new();
         let found = self.ring.cursor().read(from, from + size as u64, |piece| {
             if piece.len() == size {
-                wanted = Some(filter.by_record(piece));
+                wanted = Some(filter.matches_record(piece));
             } else {
                 parts.extend_from_slice(piece);
             }
         });
-        !found || wanted.unwrap_or_else(|| filter.by_record(&parts))
+        !found || wanted.unwrap_or_else(|| filter.matches_record(&parts))
     }
 
-    fn count(&self, result: &GetResult) {
-        if result.status == GetStatus::Found {
+    fn count(&self, result: &GetMessageResult) {
+        if result.status == GetMessageStatus::Found {
             self.counters.get_found.fetch_add(1, Ordering::Relaxed);
             self.counters
                 .get_messages
@@ -168,15 +180,20 @@ impl Store {
     /// Follows upstream `DefaultMessageStore.getMessage`.
     fn get(
         &self,
-        request: &GetRequest<'_>,
+        request: &GetMessageRequest<'_>,
         out: &mut BytesMut,
-        mut cold: Option<&mut Run>,
+        mut cold: Option<&mut CoalescedRead>,
         units: &mut Vec<CqUnit>,
-    ) -> GetOutcome {
-        use GetStatus::*;
+    ) -> GetMessageOutcome {
+        use GetMessageStatus::*;
         let offset = request.offset;
         if self.is_closed() {
-            return GetOutcome::Done(GetResult::without(ServiceNotAvailable, 0, 0, 0));
+            return GetMessageOutcome::Done(GetMessageResult::without(
+                ServiceNotAvailable,
+                0,
+                0,
+                0,
+            ));
         }
         let corrected = |to: i64| {
             if self.config.correct_offsets {
@@ -186,12 +203,19 @@ impl Store {
             }
         };
         let Some(queue) = self.find_queue(request.topic, request.queue_id) else {
-            return GetOutcome::Done(GetResult::without(NoMatchedLogicQueue, corrected(0), 0, 0));
+            return GetMessageOutcome::Done(GetMessageResult::without(
+                NoMatchedLogicQueue,
+                corrected(0),
+                0,
+                0,
+            ));
         };
         // Read the maximum first. Retention may raise the minimum meanwhile, but never above this maximum.
         let max = queue.max_offset();
         let min = queue.min_offset();
-        let without = |status, next| GetOutcome::Done(GetResult::without(status, next, min, max));
+        let without = |status, next| {
+            GetMessageOutcome::Done(GetMessageResult::without(status, next, min, max))
+        };
         if max == 0 {
             return without(NoMessageInQueue, corrected(0));
         } else if offset < min {
@@ -204,8 +228,8 @@ impl Store {
 
         let log_end = self.confirm_offset();
         let in_memory = (self.memory_bytes as f64 * self.live.in_memory_ratio() / 100.0) as u64;
-        let limits = Limits::new(&self.live, request);
-        let by_properties = matches!(request.filter, Filter::Properties(_));
+        let limits = TransferLimits::new(&self.live, request);
+        let by_properties = matches!(request.filter, MessageFilter::Properties(_));
         let is_quick = by_properties && cold.is_none();
         let (max_filter_messages, max_filter_bytes) = match is_quick {
             true => (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES),
@@ -225,11 +249,11 @@ impl Store {
         let begin = out.len();
         // Without a filter no more units are looked at than may be served.
         let step = match request.filter {
-            Filter::All => limits.count.clamp(1, STEP as u32) as usize,
+            MessageFilter::All => limits.count.clamp(1, STEP as u32) as usize,
             _ => STEP,
         };
         let mut cursor = self.ring.cursor();
-        let mut result = GetResult::without(NoMatchedMessage, offset, min, max);
+        let mut result = GetMessageResult::without(NoMatchedMessage, offset, min, max);
         let mut next = offset;
         let mut scanned = 0;
         // If a log file is deleted or missing, all units that point into it are skipped.
@@ -241,7 +265,7 @@ impl Store {
             if !queue.units_in_memory(next, want, units) {
                 if cold.is_none() {
                     if result.count == 0 {
-                        return GetOutcome::Cold;
+                        return GetMessageOutcome::Cold;
                     }
                     break;
                 }
@@ -271,13 +295,13 @@ impl Store {
                     is_full = true;
                     break 'scan;
                 }
-                if request.filter.by_tags_code(unit.tags_code) {
+                if request.filter.matches_tags_code(unit.tags_code) {
                     let start = out.len();
                     let end = phy + unit.size as u64;
                     // A filter by properties looks at a whole record where it lies: most are not wanted, and not copied.
                     let wants = |piece: &[u8]| {
                         (by_properties && piece.len() == size)
-                            .then(|| request.filter.by_record(piece))
+                            .then(|| request.filter.matches_record(piece))
                     };
                     let mut wanted = None;
                     let in_ring = phy >= self.ring.oldest()
@@ -291,24 +315,25 @@ impl Store {
                         out.truncate(start);
                         let Some(run) = &mut cold else {
                             if result.count == 0 {
-                                return GetOutcome::Cold;
+                                return GetMessageOutcome::Cold;
                             }
                             break 'scan;
                         };
                         let (count, bytes) = if by_properties {
                             (u32::MAX, usize::MAX)
                         } else {
-                            limits.rest(&result, on_disk)
+                            limits.remaining(&result, on_disk)
                         };
-                        let by_unit = |unit: &CqUnit| request.filter.by_unit(unit);
-                        let reach = || cold::reach(&units[at..], by_unit, count, bytes);
+                        let by_unit = |unit: &CqUnit| request.filter.matches_unit(unit);
+                        let reach =
+                            || cold_read::coalesced_end(&units[at..], by_unit, count, bytes);
                         run.record(&self.log, *unit, reach).is_some_and(|record| {
                             wanted = wants(record);
                             if wanted == Some(false) {
                                 return true;
                             }
                             // Clients ignore everything behind a damaged record in an answer.
-                            let is_sound = record::is_sound(record, phy);
+                            let is_sound = record::is_valid(record, phy);
                             if is_sound {
                                 out.extend_from_slice(record);
                             }
@@ -322,7 +347,8 @@ impl Store {
                         if phy < self.log.min() || self.log.is_lost(phy) {
                             removed_below = phy - phy % self.log.size() + self.log.size();
                         }
-                    } else if wanted.unwrap_or_else(|| request.filter.by_record(&out[start..])) {
+                    } else if wanted.unwrap_or_else(|| request.filter.matches_record(&out[start..]))
+                    {
                         result.status = Found;
                         result.count += 1;
                         result.bytes += size;
@@ -345,35 +371,35 @@ impl Store {
         }
         if is_quick && !is_full && next < max {
             out.truncate(begin);
-            return GetOutcome::Cold;
+            return GetMessageOutcome::Cold;
         }
         result.next_begin_offset = next;
         if cold.is_some() && result.suggest_pulling_from_slave && first_phy < last_phy {
-            self.let_go(first_phy, last_phy);
+            self.drop_page_cache(first_phy, last_phy);
         }
-        GetOutcome::Done(result)
+        GetMessageOutcome::Done(result)
     }
 
     /// Removes data from the page cache that a slow consumer has read. Otherwise it would displace the newest part of
     /// the log.
-    fn let_go(&self, from: u64, to: u64) {
+    fn drop_page_cache(&self, from: u64, to: u64) {
         let Some(segment) = self.log.at(from) else {
             return;
         };
         let to = to.min(segment.end());
-        crate::platform::let_go(&segment.file, from - segment.base, to - from);
+        crate::platform::drop_page_cache(&segment.file, from - segment.base, to - from);
     }
 }
 
-struct Limits {
+struct TransferLimits {
     count: u32,
     bytes: usize,
     memory: (usize, u32),
     disk: (usize, u32),
 }
 
-impl Limits {
-    fn new(live: &Live, request: &GetRequest<'_>) -> Self {
+impl TransferLimits {
+    fn new(live: &DynamicConfig, request: &GetMessageRequest<'_>) -> Self {
         Self {
             count: request.max_count,
             bytes: request.max_bytes,
@@ -383,13 +409,13 @@ impl Limits {
     }
 
     /// Whether the next record exceeds a limit. The first record is always returned.
-    fn reached(&self, result: &GetResult, size: usize, on_disk: bool) -> bool {
-        let (count, bytes) = self.rest(result, on_disk);
+    fn reached(&self, result: &GetMessageResult, size: usize, on_disk: bool) -> bool {
+        let (count, bytes) = self.remaining(result, on_disk);
         result.count > 0 && (count == 0 || size > bytes)
     }
 
     /// Records and bytes that may still follow.
-    fn rest(&self, result: &GetResult, on_disk: bool) -> (u32, usize) {
+    fn remaining(&self, result: &GetMessageResult, on_disk: bool) -> (u32, usize) {
         let (bytes, count) = if on_disk { self.disk } else { self.memory };
         (
             self.count.min(count).saturating_sub(result.count),
@@ -398,9 +424,9 @@ impl Limits {
     }
 }
 
-impl GetResult {
+impl GetMessageResult {
     fn without(
-        status: GetStatus,
+        status: GetMessageStatus,
         next_begin_offset: i64,
         min_offset: i64,
         max_offset: i64,

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::disk::{Disk, read_full_at, write_all_at};
-use crate::error::Error;
+use crate::error::StoreError;
 use crate::record::{i32_at, i64_at};
 
 const HEADER: u64 = 40;
@@ -34,7 +34,7 @@ const ENTRY_BUFFER: usize = 1 << 20;
 const IDLE_WRITES: u32 = 10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct IndexHeader {
     pub(crate) begin_timestamp: i64,
     pub(crate) end_timestamp: i64,
     pub(crate) begin_phy_offset: i64,
@@ -43,7 +43,7 @@ pub(crate) struct Header {
     pub(crate) index_count: i32,
 }
 
-impl Header {
+impl IndexHeader {
     fn encode(&self) -> [u8; HEADER as usize] {
         let mut bytes = [0; HEADER as usize];
         bytes[..8].copy_from_slice(&self.begin_timestamp.to_be_bytes());
@@ -74,14 +74,14 @@ impl Header {
     }
 }
 
-struct Entry {
+struct IndexEntry {
     hash: i32,
     phy_offset: i64,
     seconds: i32,
     previous: i32,
 }
 
-impl Entry {
+impl IndexEntry {
     fn encode(&self) -> [u8; ENTRY] {
         let mut bytes = [0; ENTRY];
         bytes[..4].copy_from_slice(&self.hash.to_be_bytes());
@@ -102,12 +102,12 @@ impl Entry {
 }
 
 #[derive(Clone, Copy)]
-struct Shape {
+struct IndexLayout {
     slots: u32,
     max_index: u32,
 }
 
-impl Shape {
+impl IndexLayout {
     fn len(self) -> u64 {
         HEADER + u64::from(self.slots) * 4 + u64::from(self.max_index) * ENTRY as u64
     }
@@ -117,7 +117,7 @@ impl Shape {
     }
 }
 
-struct Page {
+struct HashSlotPage {
     bytes: Box<[u8; PAGE]>,
     dirty: bool,
 }
@@ -125,9 +125,9 @@ struct Page {
 struct IndexFile {
     path: PathBuf,
     file: File,
-    shape: Shape,
-    header: Header,
-    pages: Vec<Option<Page>>,
+    shape: IndexLayout,
+    header: IndexHeader,
+    pages: Vec<Option<HashSlotPage>>,
     /// Encoded entries that are not in the file yet. The first one has the number `written`.
     buffer: Vec<u8>,
     written: i32,
@@ -137,7 +137,7 @@ struct IndexFile {
 }
 
 impl IndexFile {
-    fn create(path: PathBuf, shape: Shape) -> Result<Self, Error> {
+    fn create(path: PathBuf, shape: IndexLayout) -> Result<Self, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -145,19 +145,19 @@ impl IndexFile {
             .truncate(false)
             .open(&path)
             .and_then(|f| f.set_len(shape.len()).map(|()| f))
-            .map_err(|e| Error::io("create", &path, e))?;
+            .map_err(|e| StoreError::io("create", &path, e))?;
         Ok(Self::new(
             path,
             file,
             shape,
-            Header {
+            IndexHeader {
                 index_count: 1,
-                ..Header::default()
+                ..IndexHeader::default()
             },
         ))
     }
 
-    fn new(path: PathBuf, file: File, shape: Shape, header: Header) -> Self {
+    fn new(path: PathBuf, file: File, shape: IndexLayout, header: IndexHeader) -> Self {
         let written = header.index_count;
         Self {
             path,
@@ -173,28 +173,28 @@ impl IndexFile {
         }
     }
 
-    fn open(path: PathBuf, shape: Shape) -> Result<Option<Self>, Error> {
+    fn open(path: PathBuf, shape: IndexLayout) -> Result<Option<Self>, StoreError> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .open(&path)
-            .map_err(|e| Error::io("open", &path, e))?;
+            .map_err(|e| StoreError::io("open", &path, e))?;
         let length = file
             .metadata()
-            .map_err(|e| Error::io("look at", &path, e))?
+            .map_err(|e| StoreError::io("look at", &path, e))?
             .len();
         if length != shape.len() {
             tracing::warn!(path = %path.display(), length, expected = shape.len(), "ignoring an index file whose size does not match the configuration");
             return Ok(None);
         }
         let mut bytes = [0; HEADER as usize];
-        read_full_at(&file, &mut bytes, 0).map_err(|e| Error::io("read", &path, e))?;
-        let header = Header::decode(&bytes);
+        read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
+        let header = IndexHeader::decode(&bytes);
         if header.index_count as u32 > shape.max_index
             || header.begin_phy_offset < 0
             || header.begin_phy_offset > header.end_phy_offset
         {
-            return Err(Error::Damaged(format!(
+            return Err(StoreError::Damaged(format!(
                 "index file {} has an impossible header",
                 path.display()
             )));
@@ -211,7 +211,7 @@ impl IndexFile {
         self.header.index_count as u32 >= self.shape.max_index
     }
 
-    fn page(&mut self, slot: u32) -> io::Result<&mut Page> {
+    fn page(&mut self, slot: u32) -> io::Result<&mut HashSlotPage> {
         let number = (slot / SLOTS_PER_PAGE) as usize;
         if self.pages.is_empty() {
             self.pages
@@ -226,7 +226,7 @@ impl IndexFile {
                 &mut bytes[..len],
                 HEADER + (number * PAGE) as u64,
             )?;
-            *place = Some(Page {
+            *place = Some(HashSlotPage {
                 bytes,
                 dirty: false,
             });
@@ -274,7 +274,7 @@ impl IndexFile {
         let seconds = (store_timestamp.saturating_sub(self.header.begin_timestamp) / 1000)
             .clamp(0, i64::from(i32::MAX)) as i32;
         self.buffer.extend_from_slice(
-            &Entry {
+            &IndexEntry {
                 hash,
                 phy_offset,
                 seconds,
@@ -349,15 +349,15 @@ impl IndexFile {
         Ok(())
     }
 
-    fn entry(&self, number: i32) -> io::Result<Option<Entry>> {
+    fn entry(&self, number: i32) -> io::Result<Option<IndexEntry>> {
         if number >= self.written {
             let at = (number - self.written) as usize * ENTRY;
-            return Ok(self.buffer.get(at..at + ENTRY).and_then(Entry::decode));
+            return Ok(self.buffer.get(at..at + ENTRY).and_then(IndexEntry::decode));
         }
         let mut bytes = [0; ENTRY];
         let n = read_full_at(&self.file, &mut bytes, self.shape.entry_at(number))?;
         Ok(if n == ENTRY {
-            Entry::decode(&bytes)
+            IndexEntry::decode(&bytes)
         } else {
             None
         })
@@ -435,7 +435,7 @@ impl IndexFile {
                 * ENTRY;
             let mut kept = 0;
             for bytes in bytes[..n].chunks_exact_mut(ENTRY) {
-                let Some(entry) = Entry::decode(bytes) else {
+                let Some(entry) = IndexEntry::decode(bytes) else {
                     break;
                 };
                 // Positions never decrease within a file. In a page that was lost they are 0.
@@ -486,7 +486,7 @@ pub(crate) struct IndexRequest {
 
 /// How the last run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum IndexShutdownKind {
     Clean,
     /// The process died, but everything it wrote is in the files.
     Killed,
@@ -494,19 +494,19 @@ pub(crate) enum Stop {
     PowerLost(u64),
 }
 
-impl Stop {
+impl IndexShutdownKind {
     fn repair(self) -> Option<Option<u64>> {
         match self {
-            Stop::Clean => None,
-            Stop::Killed => Some(None),
-            Stop::PowerLost(synced) => Some(Some(synced)),
+            IndexShutdownKind::Clean => None,
+            IndexShutdownKind::Killed => Some(None),
+            IndexShutdownKind::PowerLost(synced) => Some(Some(synced)),
         }
     }
 }
 
 /// The files of an index, oldest first.
 #[derive(Default)]
-struct Files {
+struct IndexFileSet {
     /// Full files, which do not change any more. Queries keep them by `Arc`, so a query neither waits for writes nor
     /// fails when a file is deleted.
     sealed: Vec<Arc<IndexFile>>,
@@ -514,7 +514,7 @@ struct Files {
     active: Option<IndexFile>,
 }
 
-impl Files {
+impl IndexFileSet {
     /// All files from the newest to the oldest.
     fn newest_first(&self) -> impl Iterator<Item = &IndexFile> {
         self.active
@@ -523,7 +523,7 @@ impl Files {
     }
 
     /// After the active file was removed, makes the newest of the others active.
-    fn reopen(&mut self, shape: Shape) -> Result<(), Error> {
+    fn reopen(&mut self, shape: IndexLayout) -> Result<(), StoreError> {
         if self.active.is_none()
             && let Some(last) = self.sealed.pop()
         {
@@ -540,12 +540,12 @@ impl Files {
 /// Builds and queries the index files of a store.
 pub(crate) struct IndexService {
     dir: PathBuf,
-    shape: Shape,
+    shape: IndexLayout,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     pending: Mutex<Vec<IndexRequest>>,
     pending_len: AtomicUsize,
-    files: Mutex<Files>,
+    files: Mutex<IndexFileSet>,
     last_phy: AtomicU64,
     last_timestamp: AtomicI64,
 }
@@ -557,16 +557,18 @@ impl IndexService {
         max_index: u32,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        stop: Stop,
-    ) -> Result<Self, Error> {
-        let shape = Shape {
+        stop: IndexShutdownKind,
+    ) -> Result<Self, StoreError> {
+        let shape = IndexLayout {
             slots: slots.max(1),
             max_index: max_index.max(2),
         };
-        fs::create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
         let mut names = Vec::new();
-        for entry in fs::read_dir(&dir).map_err(|e| Error::io("list", &dir, e))? {
-            let name = entry.map_err(|e| Error::io("list", &dir, e))?.file_name();
+        for entry in fs::read_dir(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
+            let name = entry
+                .map_err(|e| StoreError::io("list", &dir, e))?
+                .file_name();
             if let Some(name) = name
                 .to_str()
                 .filter(|n| n.len() == 17 && n.bytes().all(|b| b.is_ascii_digit()))
@@ -581,9 +583,9 @@ impl IndexService {
             match IndexFile::open(path.clone(), shape) {
                 Ok(file) => files.extend(file),
                 // Remove a damaged file. Its entries are rebuilt from the log.
-                Err(Error::Damaged(text)) => {
+                Err(StoreError::Damaged(text)) => {
                     tracing::warn!(text, "the file is removed");
-                    fs::remove_file(&path).map_err(|e| Error::io("remove", path, e))?;
+                    fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
                 }
                 Err(e) => return Err(e),
             }
@@ -591,9 +593,9 @@ impl IndexService {
         let mut active = files.pop();
         if let (Some(trusted), Some(last)) = (stop.repair(), &mut active) {
             last.repair(trusted, &*disk)
-                .map_err(|e| Error::io("repair", &last.path, e))?;
+                .map_err(|e| StoreError::io("repair", &last.path, e))?;
         }
-        let files = Files {
+        let files = IndexFileSet {
             sealed: files.into_iter().map(Arc::new).collect(),
             active,
         };
@@ -646,12 +648,12 @@ impl IndexService {
     }
 
     /// Adds waiting entries to the files' buffers in memory.
-    pub(crate) fn catch_up(&self) -> Result<(), Error> {
+    pub(crate) fn catch_up(&self) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)
     }
 
-    fn catch_up_locked(&self, files: &mut Files) -> Result<(), Error> {
+    fn catch_up_locked(&self, files: &mut IndexFileSet) -> Result<(), StoreError> {
         loop {
             let batch = std::mem::take(&mut *self.pending.lock());
             if batch.is_empty() {
@@ -671,12 +673,12 @@ impl IndexService {
         }
     }
 
-    fn put(&self, files: &mut Files, request: &IndexRequest) -> Result<(), Error> {
+    fn put(&self, files: &mut IndexFileSet, request: &IndexRequest) -> Result<(), StoreError> {
         if let Some(full) = files.active.as_mut().filter(|file| file.is_full()) {
             full.write(&*self.disk)
-                .map_err(|e| Error::io("write", &full.path, e))?;
+                .map_err(|e| StoreError::io("write", &full.path, e))?;
             full.sync(&*self.disk)
-                .map_err(|e| Error::io("sync", &full.path, e))?;
+                .map_err(|e| StoreError::io("sync", &full.path, e))?;
             full.pages = Vec::new();
             full.buffer = Vec::new();
             files.sealed.extend(files.active.take().map(Arc::new));
@@ -695,7 +697,7 @@ impl IndexService {
                 request.store_timestamp,
                 &*self.disk,
             )
-            .map_err(|e| Error::io("write", &active.path, e))?;
+            .map_err(|e| StoreError::io("write", &active.path, e))?;
         self.last_phy.store(request.phy_offset, Ordering::Release);
         self.last_timestamp
             .store(request.store_timestamp, Ordering::Release);
@@ -719,18 +721,18 @@ impl IndexService {
     }
 
     /// Adds waiting entries and writes them to the active file, without a sync.
-    pub(crate) fn write(&self) -> Result<(), Error> {
+    pub(crate) fn write(&self) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
         match &mut files.active {
             Some(active) => active
                 .write(&*self.disk)
-                .map_err(|e| Error::io("write", &active.path, e)),
+                .map_err(|e| StoreError::io("write", &active.path, e)),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn sync(&self) -> Result<(), Error> {
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
         let file = {
             let mut files = self.files.lock();
             let Some(active) = files.active.as_mut().filter(|f| f.unsynced) else {
@@ -740,11 +742,11 @@ impl IndexService {
             active
                 .file
                 .try_clone()
-                .map_err(|e| Error::io("open", &active.path, e))?
+                .map_err(|e| StoreError::io("open", &active.path, e))?
         };
         self.disk
             .sync_data(&file)
-            .map_err(|e| Error::io("sync", &self.dir, e))
+            .map_err(|e| StoreError::io("sync", &self.dir, e))
     }
 
     /// Positions of records whose key has this hash, newest first. Full files are read without a lock.
@@ -754,13 +756,13 @@ impl IndexService {
         max: usize,
         begin: i64,
         end: i64,
-    ) -> Result<Vec<u64>, Error> {
+    ) -> Result<Vec<u64>, StoreError> {
         let wanted = |f: &IndexFile| f.header.index_count > 1 && f.header.overlaps(begin, end);
         let mut found = Vec::new();
         let mut read = |file: &IndexFile| {
             file.query(hash, max, begin, end, &mut found)
-                .map_err(|e| Error::io("read", &file.path, e))?;
-            Ok::<bool, Error>(found.len() < max)
+                .map_err(|e| StoreError::io("read", &file.path, e))?;
+            Ok::<bool, StoreError>(found.len() < max)
         };
         let sealed: Vec<Arc<IndexFile>> = {
             let mut files = self.files.lock();
@@ -782,20 +784,20 @@ impl IndexService {
     }
 
     /// Removes entries from `position` on, because other records will be written there.
-    pub(crate) fn truncate_to(&self, position: u64) -> Result<(), Error> {
+    pub(crate) fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending.lock().retain(|r| r.phy_offset < position);
         let begins_beyond = |f: &mut IndexFile| {
             f.header.index_count <= 1 || f.header.begin_phy_offset >= position as i64
         };
         while let Some(gone) = files.active.take_if(begins_beyond) {
-            fs::remove_file(&gone.path).map_err(|e| Error::io("remove", &gone.path, e))?;
+            fs::remove_file(&gone.path).map_err(|e| StoreError::io("remove", &gone.path, e))?;
             files.reopen(self.shape)?;
         }
         if let Some(last) = &mut files.active
             && last.header.end_phy_offset >= position as i64
         {
-            let io = |e| Error::io("cut", &self.dir, e);
+            let io = |e| StoreError::io("cut", &self.dir, e);
             last.changed = true;
             last.write(&*self.disk).map_err(io)?;
             last.pages = Vec::new();
@@ -810,7 +812,7 @@ impl IndexService {
     }
 
     /// Deletes files whose records no longer exist. The newest file always stays.
-    pub(crate) fn expire(&self, log_min: u64) -> Result<(), Error> {
+    pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         while files
             .sealed
@@ -818,7 +820,7 @@ impl IndexService {
             .is_some_and(|f| f.header.end_phy_offset < log_min as i64)
         {
             let old = files.sealed.remove(0);
-            fs::remove_file(&old.path).map_err(|e| Error::io("remove", &old.path, e))?;
+            fs::remove_file(&old.path).map_err(|e| StoreError::io("remove", &old.path, e))?;
         }
         Ok(())
     }
@@ -854,16 +856,16 @@ impl IndexService {
     }
 
     /// Deletes all files before the index is rebuilt from the log, including unreadable ones that `expected` names.
-    pub(crate) fn clear(&self, expected: &[u64]) -> Result<(), Error> {
+    pub(crate) fn clear(&self, expected: &[u64]) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending.lock().clear();
-        let Files { sealed, active } = std::mem::take(&mut *files);
+        let IndexFileSet { sealed, active } = std::mem::take(&mut *files);
         let held = sealed.iter().map(|file| &**file).chain(&active);
         let held = held.map(|file| file.path.clone());
         for path in held.chain(expected.iter().map(|name| self.path_of(*name))) {
             match fs::remove_file(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    return Err(Error::io("remove", path, e));
+                    return Err(StoreError::io("remove", path, e));
                 }
                 _ => {}
             }
@@ -877,7 +879,7 @@ impl IndexService {
     }
 
     #[cfg(test)]
-    pub(crate) fn headers(&self) -> Vec<Header> {
+    pub(crate) fn headers(&self) -> Vec<IndexHeader> {
         let mut headers: Vec<_> = self.files.lock().newest_first().map(|f| f.header).collect();
         headers.reverse();
         headers
@@ -895,7 +897,7 @@ mod tests {
     use crate::disk::RealDisk;
     use crate::record::{index_hash, java_hash};
 
-    fn open(dir: &Path, stop: Stop) -> IndexService {
+    fn open(dir: &Path, stop: IndexShutdownKind) -> IndexService {
         IndexService::open(
             dir.to_owned(),
             10,
@@ -928,7 +930,7 @@ mod tests {
     #[test]
     fn keys_are_found_at_once_across_files_and_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), Stop::Clean);
+        let index = open(dir.path(), IndexShutdownKind::Clean);
         for i in 0..120u64 {
             put(&index, &format!("k{}", i % 60), i * 100, 1_000 * i as i64);
         }
@@ -945,7 +947,12 @@ mod tests {
         );
         index.write().unwrap();
         assert_eq!(
-            find(&open(dir.path(), Stop::Clean), "k59", 0, i64::MAX),
+            find(
+                &open(dir.path(), IndexShutdownKind::Clean),
+                "k59",
+                0,
+                i64::MAX
+            ),
             [11900, 5900]
         );
         index.expire(5_000).unwrap();
@@ -955,7 +962,7 @@ mod tests {
     #[test]
     fn slots_beyond_the_header_s_count_are_put_right() {
         let dir = tempfile::tempdir().unwrap();
-        let index = open(dir.path(), Stop::Clean);
+        let index = open(dir.path(), IndexShutdownKind::Clean);
         for i in 0..20u64 {
             put(&index, &format!("k{i}"), i, 0);
         }
@@ -974,7 +981,7 @@ mod tests {
         )
         .unwrap();
         drop(files);
-        let index = open(dir.path(), Stop::Killed);
+        let index = open(dir.path(), IndexShutdownKind::Killed);
         for i in 0..20u64 {
             assert_eq!(find(&index, &format!("k{i}"), 0, i64::MAX), [i]);
         }

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::checkpoint::{Known, Offsets};
+use crate::checkpoint::{OffsetsReadResult, RecoveryOffsets};
 use crate::disk::{RealDisk, read_full_at, write_all_at};
-use crate::error::Error;
-use crate::flush_mark::Noted;
-use crate::frame::{COMPACTED_FILE, EntryId, FRAME_HEADER, Frame, note_compacted};
+use crate::error::StoreError;
+use crate::flush_mark::FlushMarkState;
+use crate::frame::{COMPACTED_FILE, EntryId, FRAME_HEADER, RaftFrame, write_compacted_mark};
 use crate::record::{self, STORE_TIMESTAMP_HEAD};
-use crate::segment::{Segments, common_size, file_name, numbered_files};
+use crate::segment::{LogSegments, common_size, file_name, numbered_files};
 
 const READ_ATTEMPTS: usize = 20;
-const READ_AGAIN_AFTER: Duration = Duration::from_millis(10);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How the names of the folders begin that contain the log of a member of a dledger group.
 const MEMBER: &str = "dledger-";
@@ -30,7 +30,7 @@ const RESTORED_TERM: u64 = 1;
 
 /// The log of a store that a broker may be using. Opens files only for reading and changes nothing.
 #[derive(Clone, Debug)]
-pub struct LogFiles {
+pub struct ReadOnlyCommitLog {
     root: PathBuf,
     dir: PathBuf,
     of_group: bool,
@@ -46,12 +46,12 @@ pub struct LogExtent {
     pub range: Range<u64>,
 }
 
-impl LogFiles {
+impl ReadOnlyCommitLog {
     /// `commit_log` is `storePathCommitLog`, or `storePathDLedgerCommitLog`, if it is set.
-    pub fn open(root: &Path, commit_log: Option<&Path>) -> Result<Self, Error> {
+    pub fn open(root: &Path, commit_log: Option<&Path>) -> Result<Self, StoreError> {
         let mut members = Vec::new();
-        for entry in fs::read_dir(root).map_err(|e| Error::io("list", root, e))? {
-            let path = entry.map_err(|e| Error::io("list", root, e))?.path();
+        for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
+            let path = entry.map_err(|e| StoreError::io("list", root, e))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
             if name.is_some_and(|name| name.starts_with(MEMBER)) {
                 members.push(path);
@@ -62,7 +62,7 @@ impl LogFiles {
             (None, []) => root.join("commitlog"),
             (None, [member]) => member.clone(),
             (None, [first, second, ..]) => {
-                return Err(Error::Invalid(format!(
+                return Err(StoreError::Invalid(format!(
                     "{} and {} are the logs of two members of a dledger group: name the folder of the one to save",
                     first.display(),
                     second.display()
@@ -70,14 +70,14 @@ impl LogFiles {
             }
         };
         if !dir.is_dir() {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "{} does not exist, so {} is not the folder of a broker's store (storePathRootDir)",
                 dir.display(),
                 root.display()
             )));
         }
         if dir.join("data").is_dir() {
-            return Err(Error::Unsupported(format!(
+            return Err(StoreError::Unsupported(format!(
                 "{} is the log of a DLedger group of the Java broker, which cannot be backed up",
                 dir.display()
             )));
@@ -90,26 +90,26 @@ impl LogFiles {
     }
 
     /// Whether this is the log of a member of a dledger group.
-    pub fn is_of_group(&self) -> bool {
+    pub fn is_dledger(&self) -> bool {
         self.of_group
     }
 
     /// The folder with the files of the log.
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// `committed` is a position up to which the log of a dledger group is known to be committed. The store itself may not
     /// know that yet. Any other log ignores it.
-    pub fn extent(&self, committed: u64) -> Result<LogExtent, Error> {
+    pub fn extent(&self, committed: u64) -> Result<LogExtent, StoreError> {
         let mut files = Vec::new();
-        for base in numbered_files(&self.dir).map_err(|e| Error::io("list", &self.dir, e))? {
+        for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
             match fs::metadata(&path) {
                 Ok(data) => files.push((base, data.len())),
                 // Retention deleted it meanwhile.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(Error::io("look at", path, e)),
+                Err(e) => return Err(StoreError::io("look at", path, e)),
             }
         }
         let Some(segment_size) = common_size(&files) else {
@@ -131,29 +131,31 @@ impl LogFiles {
     }
 
     /// Up to where the log is final: on disk for certain and, in a dledger group, committed.
-    fn synced(&self, committed: u64) -> Result<u64, Error> {
+    fn synced(&self, committed: u64) -> Result<u64, StoreError> {
         // A broker may be writing these files. Wait until they belong together.
         for _ in 0..READ_ATTEMPTS {
-            let noted = Noted::read(&self.root)?.map(|noted| noted.flushed);
-            match Offsets::read(&self.root)? {
-                Known::Valid(own) => {
+            let noted = FlushMarkState::read(&self.root)?.map(|noted| noted.flushed);
+            match RecoveryOffsets::read(&self.root)? {
+                OffsetsReadResult::Valid(own) => {
                     let synced = noted.unwrap_or(own.synced);
                     return Ok(match self.of_group {
                         true => synced.min(own.dispatched.max(committed)),
                         false => synced,
                     });
                 }
-                Known::Nothing if noted.is_some() => {
+                OffsetsReadResult::Nothing if noted.is_some() => {
                     let synced = noted.unwrap_or(0);
                     return Ok(match self.of_group {
                         true => synced.min(committed),
                         false => synced,
                     });
                 }
-                Known::Nothing | Known::Outdated => std::thread::sleep(READ_AGAIN_AFTER),
+                OffsetsReadResult::Nothing | OffsetsReadResult::Outdated => {
+                    std::thread::sleep(READ_RETRY_DELAY)
+                }
             }
         }
-        Err(Error::Unsupported(format!(
+        Err(StoreError::Unsupported(format!(
             "{} was last used by another broker, and does not say up to which position its log is on disk: start this broker \
              on it first",
             self.root.display()
@@ -161,7 +163,11 @@ impl LogFiles {
     }
 
     /// Reads a range that is within one file. Returns `None` if retention has deleted the file.
-    pub fn read(&self, segment_size: u64, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
+    pub fn read(
+        &self,
+        segment_size: u64,
+        range: Range<u64>,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
         if range.is_empty() {
             return Ok(Some(Vec::new()));
         }
@@ -171,32 +177,36 @@ impl LogFiles {
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(Error::io("open", path, e)),
+            Err(e) => return Err(StoreError::io("open", path, e)),
         };
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let read = read_full_at(&file, &mut bytes, range.start - base);
-        match read.map_err(|e| Error::io("read", &path, e))? {
+        match read.map_err(|e| StoreError::io("read", &path, e))? {
             all if all == bytes.len() => Ok(Some(bytes)),
-            _ => Err(Error::io("read", path, io::ErrorKind::UnexpectedEof.into())),
+            _ => Err(StoreError::io(
+                "read",
+                path,
+                io::ErrorKind::UnexpectedEof.into(),
+            )),
         }
     }
 }
 
 /// Removes the messages that were stored after `until_ms` from a log that no broker uses and that ends at `end`. Also
 /// removes an incomplete message at the end. Returns the new end.
-pub fn cut_log(
+pub fn truncate_log(
     dir: &Path,
     segment_size: u64,
     end: u64,
     until_ms: Option<i64>,
-) -> Result<u64, Error> {
-    let log = Segments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
+) -> Result<u64, StoreError> {
+    let log = LogSegments::open(dir.to_owned(), segment_size, Arc::new(RealDisk))?;
     // Damage below this position does not end the log.
-    log.set_reaches(end);
-    let is_before = |base| -> Result<bool, Error> {
+    log.set_known_min_end(end);
+    let is_before = |base| -> Result<bool, StoreError> {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         let read = log.read(base, &mut head);
-        let read = read.map_err(|e| Error::io("read", dir, e))?;
+        let read = read.map_err(|e| StoreError::io("read", dir, e))?;
         let stored = record::store_timestamp(&head[..read]);
         Ok(stored.is_some_and(|stored| until_ms.is_none_or(|until| stored <= until)))
     };
@@ -216,10 +226,10 @@ pub fn cut_log(
         Ok(())
     })?;
     let new_end = cut.unwrap_or(scanned.min(end));
-    log.cut(new_end)?;
+    log.truncate(new_end)?;
     for segment in log.all() {
         log.sync(&segment)
-            .map_err(|e| Error::io("sync", &segment.path, e))?;
+            .map_err(|e| StoreError::io("sync", &segment.path, e))?;
     }
     Ok(new_end)
 }
@@ -232,22 +242,22 @@ pub fn cut_log(
 /// - All entries get the same term, which is lower than those of the new group. So two members agree about an entry of the
 ///   old group wherever their backups end, and never mistake it for one of the new group.
 /// - Changes of the old group's members become empty entries. The new group has the members of its own configuration.
-pub fn begin_group(
+pub fn init_dledger_group(
     dir: &Path,
     segment_size: u64,
     end: u64,
     until_ms: Option<i64>,
     known: u64,
-) -> Result<u64, Error> {
+) -> Result<u64, StoreError> {
     let disk = RealDisk;
-    let log = Segments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
+    let log = LogSegments::open(dir.to_owned(), segment_size, Arc::new(disk))?;
     let mut head = [0; FRAME_HEADER + STORE_TIMESTAMP_HEAD];
-    let (mut position, mut last) = (log.min(), None::<Frame>);
-    let mut kept = None::<Frame>;
+    let (mut position, mut last) = (log.min(), None::<RaftFrame>);
+    let mut kept = None::<RaftFrame>;
     while let Some(segment) = log.at(position).filter(|_| position < end) {
         let read = log.read(position, &mut head);
-        let read = read.map_err(|e| Error::io("read", &segment.path, e))?;
-        let there = Frame::parse(&head[..read]).filter(|frame| frame.position == position);
+        let read = read.map_err(|e| StoreError::io("read", &segment.path, e))?;
+        let there = RaftFrame::parse(&head[..read]).filter(|frame| frame.position == position);
         let is_cut = match there {
             Some(frame) => frame.end() > end,
             None => end - position < FRAME_HEADER as u64,
@@ -260,7 +270,7 @@ pub fn begin_group(
                 break;
             }
             if position == segment.base {
-                return Err(Error::Damaged(format!(
+                return Err(StoreError::Damaged(format!(
                     "{}: an entry of the log is missing at {position}",
                     segment.path.display()
                 )));
@@ -270,15 +280,15 @@ pub fn begin_group(
             continue;
         };
         let stored = record::store_timestamp(&head[FRAME_HEADER..read]);
-        if frame.kind == Frame::RECORDS
+        if frame.kind == RaftFrame::RECORDS
             && until_ms.is_some_and(|until| stored.is_some_and(|stored| stored > until))
         {
             break;
         }
-        let renewed = Frame {
+        let renewed = RaftFrame {
             term: RESTORED_TERM,
             kind: match frame.kind {
-                Frame::CHANGE => Frame::EMPTY,
+                RaftFrame::CHANGE => RaftFrame::EMPTY,
                 kind => kind,
             },
             ..frame
@@ -286,24 +296,24 @@ pub fn begin_group(
         if renewed != frame {
             let at = position - segment.base;
             write_all_at(&disk, &segment.file, &renewed.header(), at)
-                .map_err(|e| Error::io("write", &segment.path, e))?;
+                .map_err(|e| StoreError::io("write", &segment.path, e))?;
         }
         if last.is_none() && frame.index > 1 {
             let before = EntryId {
                 index: frame.index - 1,
                 term: RESTORED_TERM,
             };
-            note_compacted(dir, before, position)?;
+            write_compacted_mark(dir, before, position)?;
         }
         last = Some(frame);
-        if frame.kind == Frame::RECORDS || until_ms.is_none() || frame.end() <= known {
+        if frame.kind == RaftFrame::RECORDS || until_ms.is_none() || frame.end() <= known {
             kept = last;
         }
         position = frame.end();
     }
     let new_end = match kept {
         Some(last) => {
-            log.cut(last.end())?;
+            log.truncate(last.end())?;
             last.end()
         }
         None => {
@@ -313,13 +323,13 @@ pub fn begin_group(
     };
     for segment in log.all() {
         log.sync(&segment)
-            .map_err(|e| Error::io("sync", &segment.path, e))?;
+            .map_err(|e| StoreError::io("sync", &segment.path, e))?;
     }
     let path = dir.join(RESTORED);
     File::create(&path)
         .and_then(|file| file.sync_all())
         .and_then(|()| File::open(dir)?.sync_all())
-        .map_err(|e| Error::io("write", path, e))?;
+        .map_err(|e| StoreError::io("write", path, e))?;
     Ok(new_end)
 }
 
@@ -328,11 +338,13 @@ mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
 
     use super::*;
-    use crate::{Clock, FlushDiskType, FrameConfig, PutMessage, Store, StoreConfig, TagsCode};
+    use crate::{
+        Clock, FlushDiskType, MessageStore, PutMessage, RaftLogConfig, StoreConfig, TagsCode,
+    };
 
-    struct Steps(AtomicI64);
+    struct SteppingClock(AtomicI64);
 
-    impl Clock for Steps {
+    impl Clock for SteppingClock {
         fn now_ms(&self) -> i64 {
             self.0.load(Ordering::Relaxed)
         }
@@ -354,15 +366,15 @@ mod tests {
         let mut config = StoreConfig::new(dir.path().join("store"));
         config.segment_size = 4096;
         config.commit_log_path = Some(config.root.join(folder));
-        config.frames = of_group.then(FrameConfig::default);
+        config.frames = of_group.then(RaftLogConfig::default);
         config.flush = FlushDiskType::SyncFlush;
         config.disk_space_warning_level_ratio = 100;
-        let clock = Arc::new(Steps(AtomicI64::new(0)));
-        let store = Store::open(config.clone(), clock.clone()).unwrap();
+        let clock = Arc::new(SteppingClock(AtomicI64::new(0)));
+        let store = MessageStore::open(config.clone(), clock.clone()).unwrap();
         if of_group {
             store.open_gate(7).unwrap();
         }
-        let files = LogFiles::open(&config.root, None).unwrap();
+        let files = ReadOnlyCommitLog::open(&config.root, None).unwrap();
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut ends = vec![0];
         for time in 1..=60 {
@@ -400,8 +412,8 @@ mod tests {
             }
             let until_ms = Some(until * 1_000 + 999);
             let end = match of_group {
-                true => begin_group(&copy, 4096, ends[60], until_ms, 0),
-                false => cut_log(&copy, 4096, ends[60], until_ms),
+                true => init_dledger_group(&copy, 4096, ends[60], until_ms, 0),
+                false => truncate_log(&copy, 4096, ends[60], until_ms),
             };
             let end = end.unwrap();
             // The next message may begin behind padding.
@@ -412,7 +424,7 @@ mod tests {
             if let Some(frames) = &mut config.frames {
                 frames.committed = u64::MAX;
             }
-            let restored = Store::open(config, clock.clone()).unwrap();
+            let restored = MessageStore::open(config, clock.clone()).unwrap();
             assert_eq!(restored.max_offset("T", 0), until);
             let last = restored.last_entry();
             let expected = if of_group { until as u64 } else { 0 };

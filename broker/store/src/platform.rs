@@ -55,7 +55,7 @@ pub(crate) fn has_data_from(_file: &File, _at: u64) -> bool {
 
 /// Tells the system that a part of a file will not be read again soon.
 #[cfg(target_os = "linux")]
-pub(crate) fn let_go(file: &File, at: u64, len: u64) {
+pub(crate) fn drop_page_cache(file: &File, at: u64, len: u64) {
     let len = std::num::NonZeroU64::new(len);
     if len.is_some() {
         let _ = rustix::fs::fadvise(file, at, len, rustix::fs::Advice::DontNeed);
@@ -63,7 +63,7 @@ pub(crate) fn let_go(file: &File, at: u64, len: u64) {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn let_go(_file: &File, _at: u64, _len: u64) {}
+pub(crate) fn drop_page_cache(_file: &File, _at: u64, _len: u64) {}
 
 /// Tells the system whether to read more of a file than is asked for.
 #[cfg(target_os = "linux")]

@@ -61,7 +61,7 @@ pub struct AppendedRecord {
 
 /// Result of an append. The messages are written, durable or visible when the corresponding watermark reaches `end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Appended {
+pub struct AppendResult {
     /// Position of the first record.
     pub phy_offset: u64,
     /// Queue offset of the first record.
@@ -75,7 +75,7 @@ pub struct Appended {
 
 /// A record that became visible to consumers.
 #[derive(Clone)]
-pub struct Arrival {
+pub struct MessageArrival {
     pub queue: Arc<ConsumeQueue>,
     pub queue_offset: i64,
     pub phy_offset: u64,

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::consume_queue::{ConsumeQueue, partition};
-use crate::record::{self, END_FILE_MIN_BLANK, Peek, Record};
-use crate::store::{Boundary, QueryResult, Store};
+use crate::record::{self, END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
 /// Consumers that were running when their master went away are back within this time.
-const CONSUMERS_RETURN_WITHIN: Duration = Duration::from_mins(10);
+const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 
 /// Records that one query by key returns at most, whatever is asked (upstream `maxMsgsNumBatch`).
 const MAX_QUERY: usize = 64;
@@ -18,7 +18,7 @@ const MAX_QUERY: usize = 64;
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
 
-impl Store {
+impl MessageStore {
     /// Whether the record of a queue's unit is visible. A record enters its queue a moment before, and its arrival is
     /// reported afterwards.
     pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
@@ -54,14 +54,14 @@ impl Store {
             for &(at, size) in &rest[..count] {
                 let from = start + (at - first) as usize;
                 let place = from..from + size as usize;
-                let whole = read && record::is_sound(&out[place.clone()], at);
+                let whole = read && record::is_valid(&out[place.clone()], at);
                 // A damaged or missing record must not affect the others.
                 found.push(match whole {
                     true => Some(place),
                     false => {
                         let record = self.record_at(at);
                         let sound =
-                            record.filter(|r| r.len() == size as usize && record::is_sound(r, at));
+                            record.filter(|r| r.len() == size as usize && record::is_valid(r, at));
                         sound.map(|record| {
                             let from = out.len();
                             out.extend_from_slice(&record);
@@ -84,7 +84,7 @@ impl Store {
         let mut bytes = Vec::new();
         self.read_log(phy_offset, END_FILE_MIN_BLANK as usize, &mut bytes)
             .ok()?;
-        let Peek::Record { size } = record::peek(&bytes) else {
+        let PeekedRecord::Record { size } = record::peek(&bytes) else {
             return None;
         };
         let rest = self.log.size() - phy_offset % self.log.size();
@@ -93,11 +93,11 @@ impl Store {
         }
         bytes.clear();
         self.read_log(phy_offset, size, &mut bytes).ok()?;
-        Record::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+        StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
         Some(bytes.into())
     }
 
-    /// Like [`Store::record_at`], but only from memory. Never reads a file.
+    /// Like [`MessageStore::record_at`], but only from memory. Never reads a file.
     pub fn record_in_memory(&self, phy_offset: u64) -> Option<Vec<u8>> {
         let end = self.confirm_offset();
         let mut cursor = self.ring.cursor();
@@ -108,19 +108,26 @@ impl Store {
             is_read.then_some(bytes)
         };
         let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
-        let Peek::Record { size } = record::peek(&head) else {
+        let PeekedRecord::Record { size } = record::peek(&head) else {
             return None;
         };
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
-        Record::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+        StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
         Some(bytes)
     }
 
     /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored within `begin..=end`
     /// (ms). Blocks.
-    pub fn query(&self, topic: &str, key: &str, max: usize, begin: i64, end: i64) -> QueryResult {
+    pub fn query(
+        &self,
+        topic: &str,
+        key: &str,
+        max: usize,
+        begin: i64,
+        end: i64,
+    ) -> QueryMessageResult {
         let Some(index) = &self.index else {
-            return QueryResult::default();
+            return QueryMessageResult::default();
         };
         let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
         let max = max.min(MAX_QUERY);
@@ -130,10 +137,10 @@ impl Store {
         });
         // The index contains only hashes and whole seconds. Remove records that do not match exactly.
         let wanted = |record: &Bytes| {
-            Record::parse(record, false)
+            StoredRecord::parse(record, false)
                 .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
         };
-        QueryResult {
+        QueryMessageResult {
             records: found
                 .into_iter()
                 .filter_map(|phy_offset| self.record_at(phy_offset))
@@ -196,7 +203,7 @@ impl Store {
         topic: &str,
         queue_id: i32,
         timestamp: i64,
-        boundary: Boundary,
+        boundary: BoundaryType,
     ) -> i64 {
         let Some(queue) = self.find_queue(topic, queue_id) else {
             return 0;
@@ -213,23 +220,23 @@ impl Store {
             .unwrap_or(min)
         };
         match boundary {
-            Boundary::Lower => before(&|time| time < timestamp),
-            Boundary::Upper => (before(&|time| time <= timestamp) - 1).max(min),
+            BoundaryType::Lower => before(&|time| time < timestamp),
+            BoundaryType::Upper => (before(&|time| time <= timestamp) - 1).max(min),
         }
     }
 
     /// Notes that this broker takes messages as a master from now on.
-    pub fn take_over(&self) {
+    pub fn record_promotion(&self) {
         *self.taken_over.lock() = Some((self.appended(), self.clock.monotonic()));
     }
 
     /// Notes that a topic was deleted. If it is created again, running consumers have read further than its new queues go.
     /// That must not end what a take-over shortly before has begun.
-    pub(crate) fn note_deletion(&self) {
+    pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
         let mut taken_over = self.taken_over.lock();
         let recent =
-            taken_over.filter(|(_, when)| now.saturating_sub(*when) <= CONSUMERS_RETURN_WITHIN);
+            taken_over.filter(|(_, when)| now.saturating_sub(*when) <= CONSUMER_RECONNECT_WINDOW);
         let log_end = recent.map_or_else(|| self.appended(), |(log_end, _)| log_end);
         *taken_over = Some((log_end, now));
     }
@@ -237,9 +244,9 @@ impl Store {
     /// The offset of the queue's first message since this broker took over as master, or a topic was deleted. A consumer
     /// that has read further than the queue goes has seen messages that are lost, but none of those. `None` if that was
     /// long ago: then such an offset has another reason. May read from disk.
-    pub fn first_since_take_over(&self, queue: &ConsumeQueue) -> Option<i64> {
+    pub fn first_offset_since_promotion(&self, queue: &ConsumeQueue) -> Option<i64> {
         let (log_end, when) = (*self.taken_over.lock())?;
-        if self.clock.monotonic().saturating_sub(when) > CONSUMERS_RETURN_WITHIN {
+        if self.clock.monotonic().saturating_sub(when) > CONSUMER_RECONNECT_WINDOW {
             return None;
         }
         let is_older = |offset| {

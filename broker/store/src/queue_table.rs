@@ -15,28 +15,28 @@ const MAGIC: &[u8; 8] = b"RCqtab02";
 
 /// The range of offsets that a queue must have at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub(crate) struct QueueOffsetRange {
     /// First offset in the queue's files, whether it is readable or not.
     pub(crate) first: i64,
     /// Offset after the last one that was synced.
     pub(crate) max: i64,
 }
 
-pub(crate) type Queues = HashMap<(String, i32), Extent>;
+pub(crate) type QueueOffsetRanges = HashMap<(String, i32), QueueOffsetRange>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Expected {
-    pub(crate) queues: Queues,
+pub(crate) struct QueueTableSnapshot {
+    pub(crate) queues: QueueOffsetRanges,
     /// Names of the index files as numbers, oldest first.
     pub(crate) index_files: Vec<u64>,
 }
 
-pub(crate) fn read(path: &Path) -> Expected {
+pub(crate) fn read(path: &Path) -> QueueTableSnapshot {
     let bytes = fs::read(path).unwrap_or_default();
     decode(&bytes).unwrap_or_default()
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Option<Expected> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTableSnapshot> {
     let (content, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
     if crc32fast::hash(content).to_be_bytes() != crc {
         return None;
@@ -47,7 +47,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Expected> {
         rest = left;
         Some(taken)
     };
-    let mut expected = Expected::default();
+    let mut expected = QueueTableSnapshot::default();
     let files = u32::from_be_bytes(take(4)?.try_into().ok()?);
     for _ in 0..files {
         let name = u64::from_be_bytes(take(8)?.try_into().ok()?);
@@ -59,13 +59,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Expected> {
         let queue_id = i32::from_be_bytes(take(4)?.try_into().ok()?);
         let first = i64::from_be_bytes(take(8)?.try_into().ok()?);
         let max = i64::from_be_bytes(take(8)?.try_into().ok()?);
-        let extent = Extent { first, max };
+        let extent = QueueOffsetRange { first, max };
         expected.queues.insert((topic, queue_id), extent);
     }
     Some(expected)
 }
 
-pub(crate) fn write(path: &Path, expected: &Expected) -> io::Result<()> {
+pub(crate) fn write(path: &Path, expected: &QueueTableSnapshot) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(&(expected.index_files.len() as u32).to_be_bytes());
     for name in &expected.index_files {
@@ -97,13 +97,13 @@ mod tests {
     fn a_table_reads_back_and_a_damaged_one_says_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        let extent = |first, max| Extent { first, max };
-        let queues = Queues::from([
+        let extent = |first, max| QueueOffsetRange { first, max };
+        let queues = QueueOffsetRanges::from([
             (("t".to_owned(), 0), extent(0, 5)),
             (("中".to_owned(), 7), extent(300, 1 << 40)),
         ]);
         let index_files = vec![20_261_121_000_000_000];
-        let expected = Expected {
+        let expected = QueueTableSnapshot {
             queues,
             index_files,
         };
@@ -112,6 +112,6 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(read(&path), Expected::default());
+        assert_eq!(read(&path), QueueTableSnapshot::default());
     }
 }

@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use crate::error::PutError;
-use crate::light::{self, LightQueues};
+use crate::lmq::{self, LmqDispatch};
 
 pub(crate) const MAGIC_V1: i32 = -626_843_481;
 /// Format with a two-byte topic length, used only if the topic is longer than 127 bytes.
@@ -79,7 +79,7 @@ fn store_time_at(sys_flag: i32) -> usize {
 
 /// An encoded record. Only its offsets and its store timestamp are still missing, as they are known only under the
 /// append lock.
-pub(crate) struct Encoded<'a> {
+pub(crate) struct EncodedRecord<'a> {
     head: [u8; MAX_HEAD],
     head_len: usize,
     body: &'a [u8],
@@ -87,14 +87,14 @@ pub(crate) struct Encoded<'a> {
     v2: bool,
     properties: &'a [u8],
     /// If the record is also in light queues: they, and the properties that replace those above.
-    pub(crate) light: Option<Box<LightQueues>>,
+    pub(crate) light: Option<Box<LmqDispatch>>,
     store_time_at: usize,
     pub(crate) size: usize,
     pub(crate) in_queue: bool,
     pub(crate) indexed: bool,
 }
 
-pub(crate) struct Fields<'a> {
+pub(crate) struct RecordFields<'a> {
     pub(crate) topic: &'a str,
     pub(crate) queue_id: i32,
     pub(crate) flag: i32,
@@ -108,12 +108,12 @@ pub(crate) struct Fields<'a> {
     pub(crate) properties: &'a [u8],
 }
 
-struct Head {
+struct RecordHeaderBuffer {
     bytes: [u8; MAX_HEAD],
     len: usize,
 }
 
-impl Head {
+impl RecordHeaderBuffer {
     fn put(&mut self, bytes: &[u8]) {
         self.bytes[self.len..self.len + bytes.len()].copy_from_slice(bytes);
         self.len += bytes.len();
@@ -128,9 +128,9 @@ impl Head {
     }
 }
 
-impl<'a> Encoded<'a> {
+impl<'a> EncodedRecord<'a> {
     /// The caller must have checked the lengths of topic and properties, and that the record's size fits in an i32.
-    pub(crate) fn new(fields: &Fields<'a>) -> Self {
+    pub(crate) fn new(fields: &RecordFields<'a>) -> Self {
         // Set these two bits from the addresses. Their values in `sys_flag` come from a client or another record and
         // can be wrong.
         let mut sys_flag = fields.sys_flag & !(BORN_HOST_V6 | STORE_HOST_V6);
@@ -152,7 +152,7 @@ impl<'a> Encoded<'a> {
             + topic.len()
             + 2
             + fields.properties.len();
-        let mut head = Head {
+        let mut head = RecordHeaderBuffer {
             bytes: [0; MAX_HEAD],
             len: 0,
         };
@@ -189,7 +189,7 @@ impl<'a> Encoded<'a> {
     /// Adds the offsets in light queues to the properties. Call it under the append lock.
     pub(crate) fn place_in_light_queues(&mut self) -> Result<(), PutError> {
         if let Some(light) = &mut self.light {
-            light.place()?;
+            light.assign_offsets()?;
             let topic = 1 + usize::from(self.v2) + self.topic.len();
             self.size = self.head_len + self.body.len() + topic + 2 + light.properties.len();
             self.head[..4].copy_from_slice(&(self.size as i32).to_be_bytes());
@@ -233,7 +233,7 @@ impl<'a> Encoded<'a> {
 
 /// What is at a position of the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Peek {
+pub(crate) enum PeekedRecord {
     Record {
         size: usize,
     },
@@ -253,29 +253,29 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
 }
 
 /// Identifies what starts here by the first 8 bytes.
-pub(crate) fn peek(bytes: &[u8]) -> Peek {
+pub(crate) fn peek(bytes: &[u8]) -> PeekedRecord {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
-        return Peek::Nothing;
+        return PeekedRecord::Nothing;
     };
     let Ok(size) = usize::try_from(size) else {
-        return Peek::Nothing;
+        return PeekedRecord::Nothing;
     };
     match magic {
-        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => Peek::Record { size },
-        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => Peek::Blank { size },
-        _ => Peek::Nothing,
+        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekedRecord::Record { size },
+        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekedRecord::Blank { size },
+        _ => PeekedRecord::Nothing,
     }
 }
 
 /// The positions of a record's parts that depend on variable lengths.
-struct Layout {
+struct RecordLayout {
     store_time_at: usize,
     body: Range<usize>,
     topic: Range<usize>,
     properties_at: usize,
 }
 
-impl Layout {
+impl RecordLayout {
     /// Returns `None` if the lengths in the record do not match the length of `bytes`, which must start like a record.
     #[inline]
     fn of(bytes: &[u8]) -> Option<Self> {
@@ -306,7 +306,7 @@ impl Layout {
         })
     }
 
-    fn is_body_sound(&self, bytes: &[u8]) -> bool {
+    fn is_body_valid(&self, bytes: &[u8]) -> bool {
         let crc = bytes.get(self.body.clone()).map(crc32fast::hash);
         crc.is_some_and(|crc| i32_at(bytes, 8) == Some((crc & 0x7fff_ffff) as i32))
     }
@@ -314,23 +314,23 @@ impl Layout {
 
 /// Whether `bytes` are exactly one valid record for this position. Checks the same as [`Record::parse`] with its CRC
 /// check, but is faster.
-pub(crate) fn is_sound(bytes: &[u8], position: u64) -> bool {
+pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    peek(bytes) == Peek::Record { size: bytes.len() }
+    peek(bytes) == PeekedRecord::Record { size: bytes.len() }
         && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
-        && Layout::of(bytes).is_some_and(|layout| {
-            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_sound(bytes)
+        && RecordLayout::of(bytes).is_some_and(|layout| {
+            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
         })
 }
 
 /// The properties of the one record that stands here.
 pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.get(Layout::of(bytes)?.properties_at..)
+    bytes.get(RecordLayout::of(bytes)?.properties_at..)
 }
 
 /// A record read back, borrowed from its bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Record<'a> {
+pub(crate) struct StoredRecord<'a> {
     pub(crate) size: usize,
     pub(crate) queue_id: i32,
     pub(crate) queue_offset: i64,
@@ -342,17 +342,17 @@ pub(crate) struct Record<'a> {
     pub(crate) properties: &'a [u8],
 }
 
-impl<'a> Record<'a> {
+impl<'a> StoredRecord<'a> {
     /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if `check_crc` is set.
     /// `bytes` may be longer than the record.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
-        let Peek::Record { size } = peek(bytes) else {
+        let PeekedRecord::Record { size } = peek(bytes) else {
             return None;
         };
         let bytes = bytes.get(..size)?;
-        let layout = Layout::of(bytes)?;
+        let layout = RecordLayout::of(bytes)?;
         let topic = std::str::from_utf8(bytes.get(layout.topic.clone())?).ok()?;
-        if check_crc && !layout.is_body_sound(bytes) {
+        if check_crc && !layout.is_body_valid(bytes) {
             return None;
         }
         Some(Self {
@@ -377,10 +377,10 @@ impl<'a> Record<'a> {
         if self.topic == topic && self.queue_id == queue_id {
             return enters_queue(self.sys_flag).then_some(self.queue_offset);
         }
-        if queue_id != 0 || !light::is_light_queue(topic) {
+        if queue_id != 0 || !lmq::is_light_queue(topic) {
             return None;
         }
-        let places = light::places(self).into_iter();
+        let places = lmq::lmq_offsets(self).into_iter();
         places
             .filter(|(name, _)| name == topic)
             .map(|(_, offset)| offset)
@@ -428,7 +428,7 @@ pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
 
 /// Reads the store timestamp from the start of a record.
 pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
-    let Peek::Record { .. } = peek(head) else {
+    let PeekedRecord::Record { .. } = peek(head) else {
         return None;
     };
     i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
@@ -457,8 +457,13 @@ pub(crate) fn index_hash(topic_prefix: i32, key: &str) -> i32 {
 mod tests {
     use super::*;
 
-    fn fields<'a>(topic: &'a str, body: &'a [u8], properties: &'a [u8], host: &str) -> Fields<'a> {
-        Fields {
+    fn fields<'a>(
+        topic: &'a str,
+        body: &'a [u8],
+        properties: &'a [u8],
+        host: &str,
+    ) -> RecordFields<'a> {
+        RecordFields {
             topic,
             queue_id: 3,
             flag: 7,
@@ -474,9 +479,9 @@ mod tests {
         }
     }
 
-    fn encode(fields: &Fields<'_>) -> Vec<u8> {
+    fn encode(fields: &RecordFields<'_>) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut encoded = Encoded::new(fields);
+        let mut encoded = EncodedRecord::new(fields);
         encoded.write(42, 4096, 1234, |piece| out.extend_from_slice(piece));
         assert_eq!(out.len(), encoded.size);
         out
@@ -493,7 +498,7 @@ mod tests {
                     b"TAGS\x01TagA\x02KEYS\x01a b\x02",
                     host,
                 ));
-                let record = Record::parse(&bytes, true).unwrap();
+                let record = StoredRecord::parse(&bytes, true).unwrap();
                 assert_eq!(
                     (record.topic, record.queue_id, record.queue_offset),
                     (topic, 3, 42)
@@ -513,22 +518,22 @@ mod tests {
     fn every_cut_or_flipped_body_byte_is_refused() {
         let bytes = encode(&fields("topic", b"some body", b"", "10.0.0.1:1"));
         for cut in 0..bytes.len() {
-            assert!(Record::parse(&bytes[..cut], true).is_none());
+            assert!(StoredRecord::parse(&bytes[..cut], true).is_none());
         }
         for at in 0..bytes.len() {
             for bit in [1, 0x80] {
                 let mut other = bytes.clone();
                 other[at] ^= bit;
-                let read = Record::parse(&other, true);
+                let read = StoredRecord::parse(&other, true);
                 let read = read.filter(|r| (r.size, r.phy_offset) == (bytes.len(), 4096));
-                assert_eq!(is_sound(&other, 4096), read.is_some(), "byte {at}");
+                assert_eq!(is_valid(&other, 4096), read.is_some(), "byte {at}");
             }
         }
-        assert!(is_sound(&bytes, 4096) && !is_sound(&bytes, 4097));
+        assert!(is_valid(&bytes, 4096) && !is_valid(&bytes, 4097));
         let mut flipped = bytes;
         flipped[90] ^= 1;
-        assert!(Record::parse(&flipped, true).is_none());
-        assert!(Record::parse(&flipped, false).is_some());
+        assert!(StoredRecord::parse(&flipped, true).is_none());
+        assert!(StoredRecord::parse(&flipped, false).is_some());
     }
 
     #[test]
@@ -550,7 +555,7 @@ mod tests {
                 bytes[..4].copy_from_slice(&size.to_be_bytes());
                 bytes[4..8].copy_from_slice(&if v2 { MAGIC_V2 } else { MAGIC_V1 }.to_be_bytes());
             }
-            let _ = Record::parse(&bytes, true);
+            let _ = StoredRecord::parse(&bytes, true);
             let _ = store_timestamp(&bytes);
         }
     }

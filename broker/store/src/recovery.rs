@@ -11,19 +11,19 @@ mod start;
 
 use std::sync::Arc;
 
-use crate::checkpoint::{Checkpoint, Offsets, is_same_boot};
+use crate::checkpoint::{RecoveryOffsets, StoreCheckpoint, is_same_boot};
 use crate::config::StoreConfig;
-use crate::consume_queue::{ConsumeQueues, CqUnit};
-use crate::error::Error;
-use crate::frame::{self, FRAME_HEADER, Frame, begins_frame, frame_at};
+use crate::consume_queue::{ConsumeQueueStore, CqUnit};
+use crate::error::StoreError;
+use crate::frame::{self, FRAME_HEADER, RaftFrame, begins_frame, frame_at};
 use crate::index_file::{IndexRequest, IndexService};
-use crate::light;
-use crate::put::Arrival;
+use crate::lmq;
+use crate::put::MessageArrival;
 use crate::queue_table;
-use crate::record::{self, END_FILE_MIN_BLANK, Peek, Record};
-use crate::segment::Segments;
+use crate::record::{self, END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::segment::LogSegments;
 
-use self::start::{Known, Start};
+use self::start::{RecoveryInputs, RecoveryStart};
 
 /// Read size of the scan. Longer records enlarge the buffer.
 const SCAN_BUFFER: usize = 4 << 20;
@@ -34,7 +34,7 @@ const REBUILD_BATCH: usize = 1 << 20;
 pub(crate) const QUEUE_TABLE: &str = "queues";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveryResult {
     pub(crate) end: u64,
     /// Queues and index are complete below this position. It equals `end`, except in a Raft log, where only entries
     /// that are known to be committed count.
@@ -57,13 +57,13 @@ pub(crate) struct Recovered {
 /// In a Raft log, only records in complete frames count, and the frames must have consecutive indices. `from` may be
 /// inside a frame that is known to be complete.
 pub(crate) fn scan(
-    log: &Segments,
+    log: &LogSegments,
     from: u64,
     to: u64,
-    mut visit: impl FnMut(u64, &Record<'_>, &[u8]) -> Result<(), Error>,
-) -> Result<u64, Error> {
+    mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
+) -> Result<u64, StoreError> {
     let mut position = from;
-    let mut window = Window {
+    let mut window = ScanWindow {
         log,
         bytes: Vec::new(),
         base: from,
@@ -71,7 +71,7 @@ pub(crate) fn scan(
     };
     // The range of the frame that contains `position`.
     let mut within = 0..0;
-    let mut before: Option<Frame> = None;
+    let mut before: Option<RaftFrame> = None;
     while let Some(segment) = log.at(position).filter(|_| position < to) {
         if segment.is_missing {
             position = segment.end();
@@ -90,7 +90,7 @@ pub(crate) fn scan(
             }
             before = Some(frame);
             within = position..frame.end();
-            position = if frame.kind == Frame::RECORDS {
+            position = if frame.kind == RaftFrame::RECORDS {
                 position + FRAME_HEADER as u64
             } else {
                 frame.end()
@@ -98,22 +98,22 @@ pub(crate) fn scan(
             continue;
         }
         match record::peek(head) {
-            Peek::Blank { size } if size == rest => position += rest as u64,
-            Peek::Record { size } if size <= rest => {
+            PeekedRecord::Blank { size } if size == rest => position += rest as u64,
+            PeekedRecord::Record { size } if size <= rest => {
                 let bytes = window.get(position, size)?;
-                let record = bytes.and_then(|bytes| Record::parse(bytes, true));
+                let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
                 match (bytes, record.filter(|r| r.phy_offset == position)) {
                     (Some(bytes), Some(record)) => {
                         visit(position, &record, bytes)?;
                         position += size as u64;
                     }
-                    _ => match behind_damage(log, position)? {
+                    _ => match next_after_corruption(log, position)? {
                         Some(next) => position = next,
                         None => break,
                     },
                 }
             }
-            _ => match behind_damage(log, position)? {
+            _ => match next_after_corruption(log, position)? {
                 Some(next) => position = next,
                 None => break,
             },
@@ -125,8 +125,8 @@ pub(crate) fn scan(
 }
 
 /// There is no valid record at `position`. Finds the next one if the log is known to continue.
-fn behind_damage(log: &Segments, position: u64) -> Result<Option<u64>, Error> {
-    let reaches = log.reaches();
+fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>, StoreError> {
+    let reaches = log.known_min_end();
     let mut from = position + 1;
     if from >= reaches {
         return Ok(None);
@@ -135,11 +135,11 @@ fn behind_damage(log: &Segments, position: u64) -> Result<Option<u64>, Error> {
     while let Some(segment) = log.at(from).filter(|_| from < reaches) {
         let n = log
             .read(from, &mut buffer)
-            .map_err(|e| Error::io("read", &segment.path, e))?;
+            .map_err(|e| StoreError::io("read", &segment.path, e))?;
         let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
         for (i, head) in heads.enumerate() {
             let at = from + i as u64;
-            if record::peek(head) != Peek::Nothing && stands_at(log, at)? {
+            if record::peek(head) != PeekedRecord::Nothing && is_valid_scan_start(log, at)? {
                 tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
                 return Ok(Some(at));
             }
@@ -157,16 +157,16 @@ fn behind_damage(log: &Segments, position: u64) -> Result<Option<u64>, Error> {
 /// at least the start of the last file with a record. After any other stop, it is the highest position that was on disk
 /// for certain. It follows from `flushed`, from our own offsets, from the checkpoint and from the limit of unflushed
 /// bytes.
-fn known_reach(
-    log: &Segments,
+fn known_min_end(
+    log: &LogSegments,
     config: &StoreConfig,
-    checkpoint: &Checkpoint,
-    own: Option<&Offsets>,
+    checkpoint: &StoreCheckpoint,
+    own: Option<&RecoveryOffsets>,
     (clean, flushed): (bool, u64),
-) -> Result<u64, Error> {
+) -> Result<u64, StoreError> {
     let mut last_file = 0;
     for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
-        if stands_at(log, segment.base)? {
+        if is_valid_scan_start(log, segment.base)? {
             last_file = segment.base + 1;
             break;
         }
@@ -183,27 +183,27 @@ fn known_reach(
 }
 
 /// The part of the log that a scan has in memory.
-struct Window<'a> {
-    log: &'a Segments,
+struct ScanWindow<'a> {
+    log: &'a LogSegments,
     bytes: Vec<u8>,
     base: u64,
     filled: usize,
 }
 
-impl Window<'_> {
+impl ScanWindow<'_> {
     /// Returns the frame at `position` if it is complete and its body has the right CRC.
-    fn frame(&mut self, position: u64, rest: usize) -> Result<Option<Frame>, Error> {
-        let header = self.get(position, FRAME_HEADER)?.and_then(Frame::parse);
+    fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrame>, StoreError> {
+        let header = self.get(position, FRAME_HEADER)?.and_then(RaftFrame::parse);
         let Some(frame) = header.filter(|f| f.position == position && f.len as usize <= rest)
         else {
             return Ok(None);
         };
         let bytes = self.get(position, frame.len as usize)?;
-        Ok(bytes.filter(|b| frame.vouches_for(b)).map(|_| frame))
+        Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
     }
 
     /// Returns `len` bytes at `position`, or `None` if the segment ends before.
-    fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, Error> {
+    fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
         let held = self.base <= position && position + len as u64 <= self.base + self.filled as u64;
         if !held {
             self.bytes.resize(len.max(SCAN_BUFFER), 0);
@@ -211,7 +211,7 @@ impl Window<'_> {
             self.filled = self
                 .log
                 .read(position, &mut self.bytes)
-                .map_err(|e| Error::io("read", self.log.dir(), e))?;
+                .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         }
         let at = (position - self.base) as usize;
         Ok(self.bytes[..self.filled].get(at..at + len))
@@ -220,7 +220,7 @@ impl Window<'_> {
 
 /// Adds the hashes of a record's keys for the index.
 pub(crate) fn index_hashes(
-    record: &Record<'_>,
+    record: &StoredRecord<'_>,
     key_prefix: i32,
     out: &mut smallvec::SmallVec<[i32; 2]>,
 ) {
@@ -241,13 +241,13 @@ pub(crate) fn index_hashes(
 
 /// Converts a record from the log into the form that queues and index need.
 pub(crate) fn arrival(
-    queues: &ConsumeQueues,
-    record: &Record<'_>,
+    queues: &ConsumeQueueStore,
+    record: &StoredRecord<'_>,
     config: &StoreConfig,
-) -> Result<Option<Arrival>, Error> {
+) -> Result<Option<MessageArrival>, StoreError> {
     let queue = match queues.get(record.topic, record.queue_id) {
         Ok(queue) => queue,
-        Err(Error::Invalid(text)) => {
+        Err(StoreError::Invalid(text)) => {
             tracing::warn!(
                 text,
                 phy_offset = record.phy_offset,
@@ -261,7 +261,7 @@ pub(crate) fn arrival(
     if config.message_index_enable {
         index_hashes(record, queue.key_prefix(), &mut key_hashes);
     }
-    Ok(Some(Arrival {
+    Ok(Some(MessageArrival {
         queue_offset: record.queue_offset,
         phy_offset: record.phy_offset,
         size: record.size as u32,
@@ -275,26 +275,26 @@ pub(crate) fn arrival(
 
 /// The same for the light queues that contain the record.
 pub(crate) fn light_arrivals(
-    queues: &ConsumeQueues,
-    record: &Record<'_>,
+    queues: &ConsumeQueueStore,
+    record: &StoredRecord<'_>,
     config: &StoreConfig,
-    own: &Arrival,
-) -> Result<Vec<Arrival>, Error> {
+    own: &MessageArrival,
+) -> Result<Vec<MessageArrival>, StoreError> {
     if !config.light_queues {
         return Ok(Vec::new());
     }
     let in_queue = |(name, queue_offset): (String, i64)| {
-        Ok(Arrival {
+        Ok(MessageArrival {
             queue: queues.get(&name, 0)?,
             queue_offset,
             key_hashes: smallvec::SmallVec::new(),
             ..own.clone()
         })
     };
-    light::places(record).into_iter().map(in_queue).collect()
+    lmq::lmq_offsets(record).into_iter().map(in_queue).collect()
 }
 
-pub(crate) fn unit(arrival: &Arrival) -> CqUnit {
+pub(crate) fn unit(arrival: &MessageArrival) -> CqUnit {
     CqUnit {
         phy_offset: arrival.phy_offset as i64,
         size: arrival.size as i32,
@@ -305,7 +305,7 @@ pub(crate) fn unit(arrival: &Arrival) -> CqUnit {
 /// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer than the
 /// checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because a partly written one can have
 /// any timestamp.
-fn start_by_time(log: &Segments, checkpoint: &Checkpoint) -> Result<u64, Error> {
+fn start_by_time(log: &LogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe = checkpoint.safe_timestamp();
     for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
@@ -314,9 +314,9 @@ fn start_by_time(log: &Segments, checkpoint: &Checkpoint) -> Result<u64, Error> 
         };
         let n = log
             .read(first, &mut head)
-            .map_err(|e| Error::io("read", &segment.path, e))?;
+            .map_err(|e| StoreError::io("read", &segment.path, e))?;
         if record::store_timestamp(&head[..n]).is_some_and(|t| t <= safe)
-            && stands_at(log, segment.base)?
+            && is_valid_scan_start(log, segment.base)?
         {
             return Ok(segment.base);
         }
@@ -325,20 +325,20 @@ fn start_by_time(log: &Segments, checkpoint: &Checkpoint) -> Result<u64, Error> 
 }
 
 /// Whether our own offsets are valid. The last record that they name must exist completely.
-fn stands(log: &Segments, own: &Offsets) -> Result<bool, Error> {
+fn offsets_are_valid(log: &LogSegments, own: &RecoveryOffsets) -> Result<bool, StoreError> {
     if own.dispatched < log.min() || own.dispatched > log.last_end() {
         return Ok(false);
     }
     if own.last_phy == u64::MAX || own.last_phy < log.min() {
         return Ok(own.last_phy != u64::MAX || own.dispatched <= log.min());
     }
-    Ok(own.last_phy < own.dispatched && stands_at(log, own.last_phy)?)
+    Ok(own.last_phy < own.dispatched && is_valid_scan_start(log, own.last_phy)?)
 }
 
 /// Whether a scan can start at `position`. A complete record or frame must start there, or directly after the padding
 /// that starts there.
-fn stands_at(log: &Segments, position: u64) -> Result<bool, Error> {
-    let io = |e| Error::io("read", log.dir(), e);
+fn is_valid_scan_start(log: &LogSegments, position: u64) -> Result<bool, StoreError> {
+    let io = |e| StoreError::io("read", log.dir(), e);
     let Some(segment) = log.at(position) else {
         return Ok(false);
     };
@@ -351,25 +351,28 @@ fn stands_at(log: &Segments, position: u64) -> Result<bool, Error> {
         };
         buffer.resize(frame.len as usize, 0);
         let n = log.read(position, &mut buffer).map_err(io)?;
-        return Ok(frame.vouches_for(&buffer[..n]));
+        return Ok(frame.verify(&buffer[..n]));
     }
     match record::peek(&buffer[..n]) {
-        Peek::Blank { size } if size as u64 == rest => stands_at(log, segment.end()),
-        Peek::Record { size } if size as u64 <= rest => {
+        PeekedRecord::Blank { size } if size as u64 == rest => {
+            is_valid_scan_start(log, segment.end())
+        }
+        PeekedRecord::Record { size } if size as u64 <= rest => {
             buffer.resize(size, 0);
             let n = log.read(position, &mut buffer).map_err(io)?;
-            Ok(n == size && Record::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
+            Ok(n == size
+                && StoredRecord::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
         }
         _ => Ok(false),
     }
 }
 
 /// Position of the first record in a segment. In a Raft log, this skips frame headers and frames without records.
-fn first_record(log: &Segments, base: u64) -> Result<Option<u64>, Error> {
+fn first_record(log: &LogSegments, base: u64) -> Result<Option<u64>, StoreError> {
     let mut position = base;
     loop {
         match frame_at(log, position)? {
-            Some(frame) if frame.kind == Frame::RECORDS => {
+            Some(frame) if frame.kind == RaftFrame::RECORDS => {
                 return Ok(Some(position + FRAME_HEADER as u64));
             }
             Some(frame) => position = frame.end(),
@@ -380,19 +383,19 @@ fn first_record(log: &Segments, base: u64) -> Result<Option<u64>, Error> {
 
 /// `flushed` is a position up to which the log was synced for certain.
 pub(crate) fn recover(
-    log: &Arc<Segments>,
-    queues: &ConsumeQueues,
+    log: &Arc<LogSegments>,
+    queues: &ConsumeQueueStore,
     index: Option<&IndexService>,
     config: &StoreConfig,
     (clean, flushed): (bool, u64),
-    checkpoint: &Checkpoint,
-    own: Option<Offsets>,
-) -> Result<Recovered, Error> {
+    checkpoint: &StoreCheckpoint,
+    own: Option<RecoveryOffsets>,
+) -> Result<RecoveryResult, StoreError> {
     if log.last_end() == 0 {
         let end = log.min();
         queues.clear()?;
         queues.set_log_end(end);
-        return Ok(Recovered {
+        return Ok(RecoveryResult {
             end,
             confirm: end,
             last_phy: None,
@@ -406,24 +409,24 @@ pub(crate) fn recover(
     let min = log.min();
     if config.frames.is_none() {
         let stop = (clean, flushed);
-        log.set_reaches(known_reach(log, config, checkpoint, own.as_ref(), stop)?);
+        log.set_known_min_end(known_min_end(log, config, checkpoint, own.as_ref(), stop)?);
     }
-    let mut known = Known {
+    let mut known = RecoveryInputs {
         min,
         last_end: log.last_end(),
         clean,
         queues: queues.count() as u64,
-        ..Known::default()
+        ..RecoveryInputs::default()
     };
     match own {
-        Some(own) if stands(log, &own)? => {
+        Some(own) if offsets_are_valid(log, &own)? => {
             known.own_is_whole = clean || is_same_boot(&own.boot_id);
             known.own = Some(own);
         }
-        Some(own) if stands_at(log, own.synced)? => known.lost_behind = Some(own.synced),
+        Some(own) if is_valid_scan_start(log, own.synced)? => known.lost_behind = Some(own.synced),
         _ => {}
     }
-    let (own, trusted) = (&known.own, known.whole());
+    let (own, trusted) = (&known.own, known.complete_offsets());
     let queues_rebuilt = known.queues == 0 || known.lacks_queues();
     if let Some(own) = own.as_ref().filter(|_| known.lacks_queues()) {
         tracing::warn!(
@@ -433,13 +436,13 @@ pub(crate) fn recover(
         );
     }
     let queue_start = match known.for_queues() {
-        Start::At(position) => position,
-        Start::NewestInQueues => queues.highest_phy()?,
-        Start::ByCheckpoint => start_by_time(log, checkpoint)?,
+        RecoveryStart::At(position) => position,
+        RecoveryStart::NewestInQueues => queues.max_phy_offset()?,
+        RecoveryStart::ByCheckpoint => start_by_time(log, checkpoint)?,
     };
     let expected = match own {
         Some(_) => queue_table::read(&config.root.join(QUEUE_TABLE)),
-        None => queue_table::Expected::default(),
+        None => queue_table::QueueTableSnapshot::default(),
     };
     if let Some(index) = index
         && index.lost_files(&expected.index_files, min)
@@ -452,9 +455,9 @@ pub(crate) fn recover(
     if let Some(own) = own
         && queue_start >= own.synced
     {
-        queues.expect(expected.queues);
+        queues.set_expected(expected.queues);
     }
-    let index_record = |position: u64, record: &Record<'_>| -> Result<(), Error> {
+    let index_record = |position: u64, record: &StoredRecord<'_>| -> Result<(), StoreError> {
         let Some(index) = index.filter(|_| indexed_to.is_none_or(|to| position >= to)) else {
             return Ok(());
         };
@@ -468,14 +471,14 @@ pub(crate) fn recover(
             store_timestamp,
         });
         if index.submit(requests) >= REBUILD_BATCH {
-            unless_full(index.write())?;
+            ignore_disk_full(index.write())?;
         }
         Ok(())
     };
-    let queue_start = known.inside(queue_start);
+    let queue_start = known.clamp_to_log(queue_start);
     // The index may be much further behind than the queues. The end of this part says nothing about the end of the log.
     if index_start < queue_start {
-        let from = if stands_at(log, index_start)? {
+        let from = if is_valid_scan_start(log, index_start)? {
             index_start
         } else {
             min
@@ -508,11 +511,11 @@ pub(crate) fn recover(
                 let light = light_arrivals(queues, record, config, &own)?;
                 for arrival in light.iter().chain([&own]) {
                     queues.push(&arrival.queue, arrival.queue_offset, unit(arrival))?;
-                    queues.follow(&arrival.queue);
+                    queues.sync_next_offset(&arrival.queue);
                 }
             }
             if queues.unwritten() >= REBUILD_BATCH {
-                unless_full(queues.write_dirty(u64::MAX))?;
+                ignore_disk_full(queues.write_dirty(u64::MAX))?;
             }
         }
         if position >= index_start {
@@ -530,9 +533,9 @@ pub(crate) fn recover(
     if config.frames.is_some() && own.is_none() {
         queues.truncate_to(confirm)?;
     }
-    log.cut(end)?;
+    log.truncate(end)?;
     if let Some(index) = index {
-        unless_full(index.catch_up())?;
+        ignore_disk_full(index.catch_up())?;
         if index.last_phy().is_some_and(|last| last >= confirm) {
             index.truncate_to(confirm)?;
         }
@@ -544,12 +547,12 @@ pub(crate) fn recover(
     {
         let mut head = [0; record::STORE_TIMESTAMP_HEAD];
         log.read(own.last_phy, &mut head)
-            .map_err(|e| Error::io("read", log.dir(), e))?;
+            .map_err(|e| StoreError::io("read", log.dir(), e))?;
         last = record::store_timestamp(&head).map(|t| (own.last_phy, t));
     }
     let own_offsets_hold =
         trusted.is_some_and(|own| own.dispatched == queue_start && own.dispatched <= end);
-    if !own_offsets_hold && queues.expects() {
+    if !own_offsets_hold && queues.has_unverified_queues() {
         // The table of queues will be deleted. Rebuild now what it shows to be missing.
         queues.load_all()?;
         queues.write_dirty(u64::MAX)?;
@@ -559,7 +562,7 @@ pub(crate) fn recover(
         Some(own) if clean => own.dispatched,
         _ => own.as_ref().map_or(0, |own| own.synced),
     };
-    Ok(Recovered {
+    Ok(RecoveryResult {
         end,
         confirm,
         last_phy: last.map(|l| l.0),
@@ -573,7 +576,7 @@ pub(crate) fn recover(
 
 /// Ignores the error if the disk is full, because the data stays in memory. So a broker with a full disk can start,
 /// serve consumers and vote in a dledger group.
-pub(crate) fn unless_full(result: Result<(), Error>) -> Result<(), Error> {
+pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), StoreError> {
     match result {
         Err(error) if error.is_disk_full() => {
             tracing::warn!(%error, "the disk is full");
@@ -583,7 +586,7 @@ pub(crate) fn unless_full(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-pub(crate) fn requests(arrival: &Arrival) -> impl Iterator<Item = IndexRequest> + '_ {
+pub(crate) fn requests(arrival: &MessageArrival) -> impl Iterator<Item = IndexRequest> + '_ {
     arrival.key_hashes.iter().map(|hash| IndexRequest {
         hash: *hash,
         phy_offset: arrival.phy_offset,

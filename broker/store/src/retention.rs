@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use crate::error::{Error, NotWritable};
+use crate::error::{NotWritableReason, StoreError};
 use crate::put::AppendPriority;
-use crate::store::{DeletionGuard, Store, chain};
+use crate::store::{DeletionGuard, MessageStore, error_chain};
 
 /// No append uses the last bytes of the disk, which are for queues and metadata files. On a small
 /// disk this is 1 %.
@@ -23,28 +23,30 @@ fn modified_ms(path: &Path) -> io::Result<i64> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
+enum DeletionReason {
     Expired,
     Forced,
 }
 
-impl Store {
+impl MessageStore {
     fn disk_percent(&self) -> f64 {
         let log = self.disk.usage(self.log.dir()).ratio();
         let root = self.disk.usage(&self.config.root).ratio();
         log.max(root) * 100.0
     }
 
-    /// Like [`Store::writable`], for an append that may use the disk's reserve. `bytes` is called
+    /// Like [`MessageStore::writable`], for an append that may use the disk's reserve. `bytes` is called
     /// only while the disk is full.
     #[inline]
-    pub fn admits(
+    pub fn check_writable(
         &self,
         priority: AppendPriority,
         bytes: impl FnOnce() -> usize,
-    ) -> Result<(), NotWritable> {
+    ) -> Result<(), NotWritableReason> {
         match self.writable() {
-            Err(NotWritable::DiskFull(_)) if self.fits_in_reserve(priority, bytes() as u64) => {
+            Err(NotWritableReason::DiskFull(_))
+                if self.fits_in_reserve(priority, bytes() as u64) =>
+            {
                 Ok(())
             }
             other => other,
@@ -55,7 +57,7 @@ impl Store {
     fn fits_in_reserve(&self, priority: AppendPriority, bytes: u64) -> bool {
         let kept_percent = match priority {
             AppendPriority::Producer => return false,
-            AppendPriority::FollowUp => (100.0 - self.live.refused_above()) / 2.0,
+            AppendPriority::FollowUp => (100.0 - self.live.warning_level_percent()) / 2.0,
             AppendPriority::Essential => 0.0,
         };
         let usage = self.disk.usage(self.log.dir());
@@ -69,7 +71,7 @@ impl Store {
 
     /// Refuses producers above `diskSpaceWarningLevelRatio`, and accepts them again below.
     pub(crate) fn check_disk(&self) {
-        let limit = self.live.refused_above();
+        let limit = self.live.warning_level_percent();
         let percent = self.disk_percent();
         let full = percent > limit;
         if full != self.is_disk_full.load(Ordering::Acquire) {
@@ -98,7 +100,10 @@ impl Store {
         }
         // Read the clock once, because it can be set at any moment.
         let now = self.clock.now_ms();
-        let step = self.clock_steps.lock().look(now, self.clock.monotonic());
+        let step = self
+            .clock_steps
+            .lock()
+            .detect_step(now, self.clock.monotonic());
         if let Some(step) = step {
             self.move_file_times(step, now);
         }
@@ -106,7 +111,10 @@ impl Store {
             .delete_segments(now)
             .and_then(|n| if n > 0 { self.expire() } else { Ok(()) });
         if let Err(error) = result {
-            tracing::error!(error = chain(&error), "old files could not be deleted");
+            tracing::error!(
+                error = error_chain(&error),
+                "old files could not be deleted"
+            );
         }
     }
 
@@ -144,13 +152,13 @@ impl Store {
 
     /// Deletes segments at the configured hour, if the disk is too full, or on request (upstream
     /// `CleanCommitLogService.deleteExpiredFiles`).
-    fn delete_segments(&self, now: i64) -> Result<usize, Error> {
+    fn delete_segments(&self, now: i64) -> Result<usize, StoreError> {
         let percent = self.disk_percent();
         let due = self.live.deletes_at(self.clock.local_hour());
-        let full = percent > self.live.full_above();
+        let full = percent > self.live.max_used_percent();
         let forced = self
             .live
-            .forced_above()
+            .clean_forcibly_percent()
             .is_some_and(|limit| percent > limit);
         let asked = self.delete_now.swap(false, Ordering::AcqRel);
         if !(due || full || forced || asked) {
@@ -158,7 +166,7 @@ impl Store {
         }
         let mut deleted = 0;
         while deleted < self.config.delete_file_batch_max {
-            let Some(reason) = self.first_is_due(forced, now)? else {
+            let Some(reason) = self.can_delete_oldest(forced, now)? else {
                 break;
             };
             let first = self.log.min();
@@ -173,7 +181,10 @@ impl Store {
             // Queues that lost their entries in a power cut would begin anew below what consumers have read: so they are on disk first. A disk that is
             // too full for that is no reason to keep what fills it.
             if let Err(error) = self.sync_queues_up_to(first + self.log.size()) {
-                tracing::warn!(error = chain(&error), "the queues could not be synced");
+                tracing::warn!(
+                    error = error_chain(&error),
+                    "the queues could not be synced"
+                );
             }
             if !self.compact_frames()? {
                 break;
@@ -193,7 +204,7 @@ impl Store {
     }
 
     /// In a Raft log, saves which entries are about to be deleted. Returns false if the segment must stay.
-    fn compact_frames(&self) -> Result<bool, Error> {
+    fn compact_frames(&self) -> Result<bool, StoreError> {
         match &self.frames {
             Some(frames) => frames.compact(|at| self.header_at(at)),
             None => Ok(true),
@@ -201,7 +212,11 @@ impl Store {
     }
 
     /// Whether the oldest segment may be deleted. It must be synced, and queues and index must include its records.
-    fn first_is_due(&self, forced: bool, now: i64) -> Result<Option<Reason>, Error> {
+    fn can_delete_oldest(
+        &self,
+        forced: bool,
+        now: i64,
+    ) -> Result<Option<DeletionReason>, StoreError> {
         let Some(first) = self.log.at(self.log.min()) else {
             return Ok(None);
         };
@@ -211,18 +226,18 @@ impl Store {
             return Ok(None);
         }
         if forced {
-            return Ok(Some(Reason::Forced));
+            return Ok(Some(DeletionReason::Forced));
         }
         if first.is_missing {
-            return Ok(Some(Reason::Expired));
+            return Ok(Some(DeletionReason::Expired));
         }
         let modified =
-            modified_ms(&first.path).map_err(|e| Error::io("look at", &first.path, e))?;
+            modified_ms(&first.path).map_err(|e| StoreError::io("look at", &first.path, e))?;
         let reserved = self.live.reserved_ms();
-        Ok((now.saturating_sub(modified) > reserved).then_some(Reason::Expired))
+        Ok((now.saturating_sub(modified) > reserved).then_some(DeletionReason::Expired))
     }
 
-    fn expire(&self) -> Result<(), Error> {
+    fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min();
         self.queues.expire(min)?;
         self.index
@@ -236,7 +251,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{FrameConfig, StoreConfig, SystemClock};
+    use crate::{RaftLogConfig, StoreConfig, SystemClock};
 
     #[test]
     fn entry_and_position_at_the_start_of_a_raft_log_belong_together_while_a_file_is_deleted() {
@@ -245,8 +260,8 @@ mod tests {
         config.commit_log_path = Some(dir.path().join("log"));
         config.segment_size = 16 * 1024;
         config.max_message_size = 4 * 1024;
-        config.frames = Some(FrameConfig::default());
-        let store = Store::open(config, Arc::new(SystemClock)).unwrap();
+        config.frames = Some(RaftLogConfig::default());
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         while store.written() < 2 * store.segment_size() {
             store.append_entry(1, 1, &[7; 1_000]).unwrap();
             store.drive();

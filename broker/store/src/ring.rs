@@ -8,22 +8,22 @@
 use std::collections::VecDeque;
 
 pub(crate) use crate::sync::CHUNK;
-use crate::sync::{Arc, AtomicU64, AtomicUsize, Cells, Ordering, RwLock};
+use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, SharedBytes};
 
-pub(crate) struct Chunk {
+pub(crate) struct RingChunk {
     base: u64,
     /// First position in this chunk. It differs from `base` if the log started or was cut inside the chunk.
     start: u64,
     /// Bytes below `published` never change. Only the thread that holds the append lock writes the others. It raises
     /// `published` with Release after copying, and readers load it with Acquire.
-    bytes: Cells,
+    bytes: SharedBytes,
     /// Number of bytes from `base` that may be read.
     published: AtomicUsize,
 }
 
-impl Chunk {
-    fn new(base: u64, start: u64, bytes: Option<Cells>) -> Self {
-        let bytes = bytes.unwrap_or_else(|| Cells::zeroed(CHUNK));
+impl RingChunk {
+    fn new(base: u64, start: u64, bytes: Option<SharedBytes>) -> Self {
+        let bytes = bytes.unwrap_or_else(|| SharedBytes::zeroed(CHUNK));
         Self {
             base,
             start,
@@ -62,19 +62,19 @@ impl Chunk {
     }
 }
 
-pub(crate) struct Ring {
-    chunks: RwLock<VecDeque<Arc<Chunk>>>,
+pub(crate) struct LogRing {
+    chunks: RwLock<VecDeque<Arc<RingChunk>>>,
     max_chunks: usize,
     oldest: AtomicU64,
 }
 
 /// The end of the ring, where the next bytes go. Protected by the append lock.
 pub(crate) struct RingTail {
-    chunk: Arc<Chunk>,
+    chunk: Arc<RingChunk>,
     pub(crate) position: u64,
 }
 
-impl Ring {
+impl LogRing {
     pub(crate) fn new(bytes: usize, position: u64) -> (Self, RingTail) {
         let max_chunks = bytes.div_ceil(CHUNK).max(2);
         let ring = Self {
@@ -89,7 +89,7 @@ impl Ring {
     /// Empties the ring. The log continues at `position`.
     pub(crate) fn reset(&self, position: u64) -> RingTail {
         let base = position - position % CHUNK as u64;
-        let chunk = Arc::new(Chunk::new(base, position, None));
+        let chunk = Arc::new(RingChunk::new(base, position, None));
         let mut chunks = self.chunks.write();
         chunks.clear();
         chunks.push_back(chunk.clone());
@@ -98,7 +98,7 @@ impl Ring {
     }
 
     /// Removes everything from `position` on. The log continues there. Chunks that readers hold do not change.
-    pub(crate) fn cut(&self, position: u64) -> RingTail {
+    pub(crate) fn truncate(&self, position: u64) -> RingTail {
         let mut chunks = self.chunks.write();
         while chunks.back().is_some_and(|chunk| chunk.base >= position) {
             chunks.pop_back();
@@ -106,7 +106,7 @@ impl Ring {
         match chunks.pop_back().filter(|chunk| chunk.start < position) {
             Some(last) => {
                 let chunk = if position < last.end() {
-                    let shorter = Chunk::new(last.base, last.start, None);
+                    let shorter = RingChunk::new(last.base, last.start, None);
                     shorter.push(last.slice(last.start, position));
                     Arc::new(shorter)
                 } else {
@@ -149,7 +149,7 @@ impl Ring {
         }
     }
 
-    fn grow(&self, base: u64) -> Arc<Chunk> {
+    fn grow(&self, base: u64) -> Arc<RingChunk> {
         let mut chunks = self.chunks.write();
         let recycled = if chunks.len() >= self.max_chunks {
             chunks
@@ -159,7 +159,7 @@ impl Ring {
         } else {
             None
         };
-        let chunk = Arc::new(Chunk::new(base, base, recycled));
+        let chunk = Arc::new(RingChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());
         if let Some(first) = chunks.front() {
             self.oldest.store(first.start, Ordering::Release);
@@ -167,7 +167,7 @@ impl Ring {
         chunk
     }
 
-    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<Chunk>> {
+    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<RingChunk>> {
         let chunks = self.chunks.read();
         let first = chunks.front()?;
         if position < first.start {
@@ -178,8 +178,8 @@ impl Ring {
             .cloned()
     }
 
-    pub(crate) fn cursor(&self) -> Cursor<'_> {
-        Cursor {
+    pub(crate) fn cursor(&self) -> RingCursor<'_> {
+        RingCursor {
             ring: self,
             chunk: None,
         }
@@ -187,12 +187,12 @@ impl Ring {
 }
 
 /// Reads from the ring and keeps the last chunk for the next read.
-pub(crate) struct Cursor<'a> {
-    ring: &'a Ring,
-    chunk: Option<Arc<Chunk>>,
+pub(crate) struct RingCursor<'a> {
+    ring: &'a LogRing,
+    chunk: Option<Arc<RingChunk>>,
 }
 
-impl Cursor<'_> {
+impl RingCursor<'_> {
     /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in memory; some pieces
     /// may have been passed already.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
@@ -218,7 +218,7 @@ impl Cursor<'_> {
     }
 
     /// The chunks that contain `from..to`, for one vectored write.
-    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<Chunk>> {
+    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<RingChunk>> {
         let chunks = self.ring.chunks.read();
         chunks
             .iter()

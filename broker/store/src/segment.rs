@@ -1,7 +1,7 @@
 //! The files of the CommitLog. They all have the same length, and each is named by the 20-digit position of its first
 //! byte.
 //!
-//! If a file in the middle is missing, a placeholder replaces it: a [`Segment`] without a name on disk that contains
+//! If a file in the middle is missing, a placeholder replaces it: a [`LogSegment`] without a name on disk that contains
 //! one blank record. All readers of the log skip it. The missing file can be put back while the broker is stopped.
 
 use std::fs::{self, File, OpenOptions};
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use crate::disk::{Disk, read_full_at, write_all_at, zero_from};
-use crate::error::Error;
+use crate::error::StoreError;
 use crate::record::blank;
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to `LARGEST_PIECE`, aligned to their
@@ -24,7 +24,7 @@ const LARGEST_PIECE: u64 = 2 << 20;
 /// If more files in a row seem to be missing, a file with a wrong name is more likely.
 const MAX_MISSING: u64 = 1024;
 
-pub(crate) struct Segment {
+pub(crate) struct LogSegment {
     pub(crate) base: u64,
     pub(crate) size: u64,
     pub(crate) path: PathBuf,
@@ -35,12 +35,12 @@ pub(crate) struct Segment {
     pub(crate) is_missing: bool,
 }
 
-impl Segment {
+impl LogSegment {
     /// Deletes the file, if there is one.
-    fn remove(&self) -> Result<(), Error> {
+    fn remove(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.path) {
             Err(e) if self.is_missing && e.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result.map_err(|e| Error::io("remove", &self.path, e)),
+            result => result.map_err(|e| StoreError::io("remove", &self.path, e)),
         }
     }
 
@@ -89,11 +89,11 @@ pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     })
 }
 
-pub(crate) struct Segments {
+pub(crate) struct LogSegments {
     dir: PathBuf,
     size: u64,
     disk: Arc<dyn Disk>,
-    list: RwLock<Vec<Arc<Segment>>>,
+    list: RwLock<Vec<Arc<LogSegment>>>,
     creating: Mutex<()>,
     min: AtomicU64,
     /// The log is known to reach this position. Invalid data below it is damage, not the end of the log.
@@ -102,27 +102,27 @@ pub(crate) struct Segments {
     read_ahead: AtomicBool,
 }
 
-impl Segments {
+impl LogSegments {
     /// Opens existing files. They determine the file size, even if the configuration differs. A last file that is too
     /// short gets its full length.
     pub(crate) fn open(
         dir: PathBuf,
         configured_size: u64,
         disk: Arc<dyn Disk>,
-    ) -> Result<Self, Error> {
-        fs::create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+    ) -> Result<Self, StoreError> {
+        fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
         let mut files = Vec::new();
-        for base in numbered_files(&dir).map_err(|e| Error::io("list", &dir, e))? {
+        for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
             let path = dir.join(file_name(base));
             let length = fs::metadata(&path)
-                .map_err(|e| Error::io("look at", path, e))?
+                .map_err(|e| StoreError::io("look at", path, e))?
                 .len();
             files.push((base, length));
         }
         // An empty last file was created just before a crash. It contains nothing.
         while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
             let path = dir.join(file_name(base));
-            fs::remove_file(&path).map_err(|e| Error::io("remove", path, e))?;
+            fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
         }
         let size = match files[..] {
             // A single file with an unusual length was truncated or never got its full length, so use the configured
@@ -147,7 +147,7 @@ impl Segments {
             }
             belongs
         });
-        let mut list: Vec<Arc<Segment>> = Vec::with_capacity(files.len());
+        let mut list: Vec<Arc<LogSegment>> = Vec::with_capacity(files.len());
         for (i, &(base, length)) in files.iter().enumerate() {
             if length == 0 && i + 1 < files.len() {
                 // Treat an empty file in the middle as missing.
@@ -156,30 +156,30 @@ impl Segments {
             if let Some(last) = list.last()
                 && (base - last.end()) / size > MAX_MISSING
             {
-                return Err(Error::Damaged(format!(
+                return Err(StoreError::Damaged(format!(
                     "more than {MAX_MISSING} files are missing between the commit log files {} and {}: move away the one that does not belong to this store",
                     last.path.display(),
                     file_name(base)
                 )));
             }
             while let Some(expected) = list.last().map(|last| last.end()).filter(|e| *e < base) {
-                list.push(Arc::new(stand_in(&dir, expected, size)?));
+                list.push(Arc::new(placeholder_segment(&dir, expected, size)?));
             }
             let path = dir.join(file_name(base));
             let file = OpenOptions::new()
                 .read(true)
                 .write(true)
                 .open(&path)
-                .map_err(|e| Error::io("open", &path, e))?;
+                .map_err(|e| StoreError::io("open", &path, e))?;
             if length > size {
                 tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
             }
             // A truncated file in the middle is handled by `complete`.
             if length < size && i + 1 == files.len() {
                 file.set_len(size)
-                    .map_err(|e| Error::io("extend", &path, e))?;
+                    .map_err(|e| StoreError::io("extend", &path, e))?;
             }
-            list.push(Arc::new(Segment {
+            list.push(Arc::new(LogSegment {
                 base,
                 size,
                 path,
@@ -214,23 +214,23 @@ impl Segments {
         self.min.load(Ordering::Acquire)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Segment>> {
+    pub(crate) fn all(&self) -> Vec<Arc<LogSegment>> {
         self.list.read().clone()
     }
 
-    pub(crate) fn reaches(&self) -> u64 {
+    pub(crate) fn known_min_end(&self) -> u64 {
         self.reaches.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_reaches(&self, position: u64) {
+    pub(crate) fn set_known_min_end(&self, position: u64) {
         self.reaches.store(position, Ordering::Release);
     }
 
     /// Reports missing or truncated files before recovery. A member of a dledger group must not start then, because it
     /// would count entries that it does not have. Any other broker skips these messages.
-    pub(crate) fn complete(&self, is_member: bool) -> Result<(), Error> {
+    pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
-            let io = |e| Error::io("extend", &segment.path, e);
+            let io = |e| StoreError::io("extend", &segment.path, e);
             let length = segment.file.metadata().map_err(io)?.len();
             let lost = match segment.is_missing {
                 true => "is missing",
@@ -239,7 +239,7 @@ impl Segments {
             };
             let path = segment.path.display();
             if is_member {
-                return Err(Error::Damaged(format!(
+                return Err(StoreError::Damaged(format!(
                     "the log file {path} of this member of a dledger group {lost}: put it back, or empty this member's store \
                      folder, so that it copies everything from its leader"
                 )));
@@ -254,7 +254,7 @@ impl Segments {
     }
 
     /// The missing files between others, in order.
-    pub(crate) fn missing(&self) -> Vec<Arc<Segment>> {
+    pub(crate) fn missing(&self) -> Vec<Arc<LogSegment>> {
         let list = self.list.read();
         list.iter().filter(|s| s.is_missing).cloned().collect()
     }
@@ -268,7 +268,7 @@ impl Segments {
         self.list.read().last().map_or(0, |s| s.end())
     }
 
-    pub(crate) fn at(&self, position: u64) -> Option<Arc<Segment>> {
+    pub(crate) fn at(&self, position: u64) -> Option<Arc<LogSegment>> {
         let list = self.list.read();
         let first = list.first()?;
         list.get(usize::try_from(position.checked_sub(first.base)? / self.size).ok()?)
@@ -277,7 +277,7 @@ impl Segments {
 
     /// Returns the segment that contains `position`. If it does not exist yet, it is created as a sparse file of full
     /// length.
-    pub(crate) fn ensure(&self, position: u64) -> Result<Arc<Segment>, Error> {
+    pub(crate) fn ensure(&self, position: u64) -> Result<Arc<LogSegment>, StoreError> {
         if let Some(segment) = self.at(position) {
             return Ok(segment);
         }
@@ -302,7 +302,7 @@ impl Segments {
         }
     }
 
-    fn create(&self, base: u64) -> Result<Segment, Error> {
+    fn create(&self, base: u64) -> Result<LogSegment, StoreError> {
         let path = self.dir.join(file_name(base));
         let file = OpenOptions::new()
             .read(true)
@@ -311,11 +311,11 @@ impl Segments {
             .truncate(true)
             .open(&path)
             .and_then(|file| file.set_len(self.size).map(|()| file))
-            .map_err(|e| Error::io("create", &path, e))?;
+            .map_err(|e| StoreError::io("create", &path, e))?;
         if !self.read_ahead.load(Ordering::Relaxed) {
             crate::platform::set_read_ahead(&file, false);
         }
-        Ok(Segment {
+        Ok(LogSegment {
             base,
             size: self.size,
             path,
@@ -336,7 +336,7 @@ impl Segments {
     }
 
     /// Syncs the folder, so that this file's name is on disk.
-    fn sync_entry(&self, segment: &Segment) -> io::Result<()> {
+    fn sync_entry(&self, segment: &LogSegment) -> io::Result<()> {
         if segment.entry_synced.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -355,7 +355,7 @@ impl Segments {
     ///
     /// Modified pages are synced before, so that no data is lost. Between removing and writing, readers may see the
     /// content on disk.
-    pub(crate) fn rewrite(&self, segment: &Segment, from: u64, to: u64) -> io::Result<()> {
+    pub(crate) fn rewrite(&self, segment: &LogSegment, from: u64, to: u64) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
         let end = to - segment.base;
         let mut at = (from - segment.base) / PAGE * PAGE;
@@ -366,33 +366,34 @@ impl Segments {
             if read_full_at(&segment.file, piece, at)? < piece.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.disk.let_go(&segment.file, whole, LARGEST_PIECE);
+            self.disk
+                .drop_page_cache(&segment.file, whole, LARGEST_PIECE);
             write_all_at(&*self.disk, &segment.file, piece, at)?;
             at += piece.len() as u64;
         }
         Ok(())
     }
 
-    /// Calls [`Segments::rewrite`] and syncs, for all segments of the range.
-    pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), Error> {
+    /// Calls [`LogSegments::rewrite`] and syncs, for all segments of the range.
+    pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while let Some(segment) = self.at(from).filter(|_| from < to) {
             let end = to.min(segment.end());
             self.rewrite(&segment, from, end)
                 .and_then(|()| self.sync(&segment))
-                .map_err(|e| Error::io("write again", &segment.path, e))?;
+                .map_err(|e| StoreError::io("write again", &segment.path, e))?;
             from = end;
         }
         Ok(())
     }
 
     /// Syncs the segment's data and its name.
-    pub(crate) fn sync(&self, segment: &Segment) -> io::Result<()> {
+    pub(crate) fn sync(&self, segment: &LogSegment) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
         self.sync_entry(segment)
     }
 
     /// Deletes the oldest segment, but never the last one. Returns false if nothing can be deleted.
-    pub(crate) fn remove_first(&self) -> Result<bool, Error> {
+    pub(crate) fn remove_first(&self) -> Result<bool, StoreError> {
         let first = {
             let mut list = self.list.write();
             if list.len() < 2 {
@@ -407,7 +408,7 @@ impl Segments {
     }
 
     /// Deletes all segments. The log continues at `position` with other content.
-    pub(crate) fn clear(&self, position: u64) -> Result<(), Error> {
+    pub(crate) fn clear(&self, position: u64) -> Result<(), StoreError> {
         let _creating = self.creating.lock();
         let old = std::mem::take(&mut *self.list.write());
         for segment in old.iter().rev() {
@@ -419,7 +420,7 @@ impl Segments {
 
     /// Cuts the log at `position`: fills the rest of the file with zeros and deletes later files. Otherwise old records
     /// could become valid again when a scan after a crash reads past the new end.
-    pub(crate) fn cut(&self, position: u64) -> Result<(), Error> {
+    pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
         // Prevents another thread from creating a new segment behind one that is deleted here.
         let _creating = self.creating.lock();
         loop {
@@ -440,7 +441,7 @@ impl Segments {
         }
         if let Some(segment) = self.at(position) {
             if segment.is_missing {
-                return Err(Error::Invalid(format!(
+                return Err(StoreError::Invalid(format!(
                     "cannot cut the log at {position}: {} is missing",
                     segment.path.display()
                 )));
@@ -451,7 +452,7 @@ impl Segments {
                 position - segment.base,
                 segment.size,
             )
-            .map_err(|e| Error::io("zero the end of", &segment.path, e))?;
+            .map_err(|e| StoreError::io("zero the end of", &segment.path, e))?;
         }
         Ok(())
     }
@@ -467,7 +468,7 @@ impl Segments {
 }
 
 /// Creates a placeholder for a missing file: one blank record that fills it.
-fn stand_in(dir: &Path, base: u64, size: u64) -> Result<Segment, Error> {
+fn placeholder_segment(dir: &Path, base: u64, size: u64) -> Result<LogSegment, StoreError> {
     let path = dir.join(file_name(base));
     // Remove the name at once, so that nobody takes this file for the missing one.
     let unnamed = dir.join("missing");
@@ -483,8 +484,8 @@ fn stand_in(dir: &Path, base: u64, size: u64) -> Result<Segment, Error> {
             std::os::unix::fs::FileExt::write_all_at(&file, &blank(size), 0)?;
             Ok(file)
         })
-        .map_err(|e| Error::io("stand in for", &path, e))?;
-    Ok(Segment {
+        .map_err(|e| StoreError::io("stand in for", &path, e))?;
+    Ok(LogSegment {
         base,
         size,
         path,
@@ -499,8 +500,8 @@ mod tests {
     use super::*;
     use crate::disk::RealDisk;
 
-    fn open(dir: &Path) -> Result<Segments, Error> {
-        Segments::open(dir.join("commitlog"), 4096, Arc::new(RealDisk))
+    fn open(dir: &Path) -> Result<LogSegments, StoreError> {
+        LogSegments::open(dir.join("commitlog"), 4096, Arc::new(RealDisk))
     }
 
     #[test]
@@ -512,7 +513,7 @@ mod tests {
         }
         assert!(segments.remove_first().unwrap());
         let again =
-            Segments::open(dir.path().join("commitlog"), 1 << 20, Arc::new(RealDisk)).unwrap();
+            LogSegments::open(dir.path().join("commitlog"), 1 << 20, Arc::new(RealDisk)).unwrap();
         assert_eq!(
             (again.size(), again.min(), again.last_end()),
             (4096, 4096, 12288)
@@ -597,7 +598,7 @@ mod tests {
         for _ in 0..3 {
             assert!(segments.remove_first().unwrap());
         }
-        segments.cut(4 * 4096).unwrap();
+        segments.truncate(4 * 4096).unwrap();
         assert_eq!((segments.min(), segments.last_end()), (12288, 16384));
     }
 
@@ -609,7 +610,7 @@ mod tests {
             let segment = segments.ensure(position).unwrap();
             write_all_at(&RealDisk, &segment.file, &[9; 4096], 0).unwrap();
         }
-        segments.cut(5000).unwrap();
+        segments.truncate(5000).unwrap();
         assert_eq!(segments.last_end(), 8192);
         let mut bytes = vec![0; 4096];
         segments.read(4096, &mut bytes).unwrap();

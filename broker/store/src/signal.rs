@@ -5,12 +5,12 @@ use std::time::Duration;
 use crate::sync::{AtomicBool, Condvar, Mutex, Ordering, fence};
 
 /// Wakes a waiting thread. If the thread is not waiting at that moment, its next wait returns at once.
-pub(crate) struct Signal {
+pub(crate) struct WakeSignal {
     raised: Mutex<bool>,
     condition: Condvar,
 }
 
-impl Default for Signal {
+impl Default for WakeSignal {
     fn default() -> Self {
         Self {
             raised: Mutex::new(false),
@@ -19,7 +19,7 @@ impl Default for Signal {
     }
 }
 
-impl Signal {
+impl WakeSignal {
     pub(crate) fn raise(&self) {
         let mut raised = self.raised.lock();
         if !*raised {
@@ -39,14 +39,14 @@ impl Signal {
 
 /// A request to another thread. Repeated requests before the thread reacts cause only one signal. The thread then sees
 /// everything that happened before any of these requests.
-pub(crate) struct Wanted(AtomicBool);
+pub(crate) struct WakeRequest(AtomicBool);
 
-impl Wanted {
+impl WakeRequest {
     pub(crate) fn new() -> Self {
         Self(AtomicBool::new(false))
     }
 
-    pub(crate) fn ask(&self, signal: &Signal) {
+    pub(crate) fn request(&self, signal: &WakeSignal) {
         if !self.0.swap(true, Ordering::AcqRel) {
             signal.raise();
         }

@@ -24,10 +24,10 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         // Usually the disk is full. Do not leave the incomplete file there.
         let _ = fs::remove_file(&new);
     })?;
-    sync_folder_of(path)
+    sync_parent_dir(path)
 }
 
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+fn sync_parent_dir(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|p| !p.as_os_str().is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
@@ -42,10 +42,10 @@ const SLOT: usize = 4096;
 /// the higher number is valid. After a crash during a write, the other slot is still valid.
 pub struct SlotFile {
     path: PathBuf,
-    open: Option<Slots>,
+    open: Option<OpenSlotFile>,
 }
 
-struct Slots {
+struct OpenSlotFile {
     file: File,
     /// Size of one slot in bytes.
     len: usize,
@@ -113,16 +113,16 @@ impl SlotFile {
 
     /// Opens the file and reads it from disk instead of the page cache. The page cache can contain a save that never
     /// reached the disk.
-    fn open(path: &Path) -> io::Result<Option<Slots>> {
+    fn open(path: &Path) -> io::Result<Option<OpenSlotFile>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e),
         };
         file.sync_data()?;
-        crate::platform::let_go(&file, 0, file.metadata()?.len());
+        crate::platform::drop_page_cache(&file, 0, file.metadata()?.len());
         let bytes = fs::read(path)?;
-        Ok(newest(&bytes).map(|(newest, number, _)| Slots {
+        Ok(newest(&bytes).map(|(newest, number, _)| OpenSlotFile {
             file,
             len: bytes.len() / 2,
             newest,
@@ -151,7 +151,7 @@ impl SlotFile {
         match replaced {
             Err(e) if e.kind() == io::ErrorKind::StorageFull && self.open.is_none() => {
                 self.open = Self::open(&self.path)?;
-                let fits = |slots: &Slots| HEAD + content.len() <= slots.len;
+                let fits = |slots: &OpenSlotFile| HEAD + content.len() <= slots.len;
                 match self.open.as_ref().is_some_and(fits) {
                     true => self.save_in_place(content),
                     false => Err(e),

@@ -1,7 +1,7 @@
 //! The store combines the log, its queues and the index.
 //!
-//! [`Store::append`] assigns offsets to a batch and copies it into the in-memory [`Ring`], under a short lock.
-//! [`Store::drive`] writes the ring's new content to the log, for all threads at once; if another thread is already
+//! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory [`LogRing`], under a short lock.
+//! [`MessageStore::drive`] writes the ring's new content to the log, for all threads at once; if another thread is already
 //! writing, it returns immediately. After writing, the messages are added to queues and index, and only then are the
 //! listeners called. So a producer that has its answer can also find its message.
 //!
@@ -9,8 +9,8 @@
 
 mod append;
 mod background;
-mod framed;
 mod open;
+mod raft_log;
 mod replication;
 mod write;
 
@@ -28,29 +28,33 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::checkpoint::{CheckpointFiles, Offsets, boot_id, is_same_boot};
-use crate::clock::{Clock, ClockSteps};
-use crate::cold::ColdReaders;
-use crate::compaction::Watched;
+use crate::checkpoint::{CheckpointFiles, RecoveryOffsets, boot_id, is_same_boot};
+use crate::clock::{Clock, ClockStepDetector};
+use crate::cold_read::ColdReaderPool;
+use crate::combining_lock::CombiningLock;
+use crate::compaction::WatchedQueue;
 use crate::config::{FlushDiskType, StoreConfig};
-use crate::consume_queue::{ConsumeQueue, ConsumeQueues, QueueListener, REFUSED, WATCHED};
+use crate::consume_queue::{ConsumeQueue, ConsumeQueueStore, QueueLoadListener, REFUSED, WATCHED};
 use crate::disk::{Disk, RealDisk};
-use crate::error::{Error, NotWritable, PutError};
-use crate::flush_mark::FlushMark;
-use crate::frame::{EntryId, FRAME_HEADER, Frame, FrameStamp, FrameTable, begins_frame};
-use crate::handover::Handover;
+use crate::dynamic_config::DynamicConfig;
+use crate::error::{NotWritableReason, PutError, StoreError};
+use crate::flush_mark::FlushMarkFile;
+use crate::frame::{EntryId, FRAME_HEADER, FrameAppendHook, FrameTable, RaftFrame, begins_frame};
 use crate::index_file::{IndexService, index_dir};
-use crate::light::{LightQueues, is_light_queue};
-use crate::live::Live;
-use crate::put::{AppendPriority, Appended, AppendedRecord, Arrival, PutMessage, TagsCode};
+use crate::lmq::{LmqDispatch, is_light_queue};
+use crate::put::{
+    AppendPriority, AppendResult, AppendedRecord, MessageArrival, PutMessage, TagsCode,
+};
 use crate::queue_table;
-use crate::record::{self, END_FILE_MIN_BLANK, Encoded, Fields, Peek, Record};
+use crate::record::{
+    self, END_FILE_MIN_BLANK, EncodedRecord, PeekedRecord, RecordFields, StoredRecord,
+};
 use crate::recovery::{self, QUEUE_TABLE};
-use crate::ring::{CHUNK, Ring, RingTail};
-use crate::segment::Segments;
-use crate::signal::{Signal, Wanted};
+use crate::ring::{CHUNK, LogRing, RingTail};
+use crate::segment::LogSegments;
+use crate::signal::{WakeRequest, WakeSignal};
 
-use self::open::Left;
+use self::open::PreviousRunState;
 
 /// Used if the system does not say how much memory the machine has.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
@@ -79,7 +83,7 @@ const MAX_SLICES: usize = 64;
 
 /// When written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Confirm {
+pub enum ConfirmMode {
     /// As soon as they are written. For brokers without a dledger group.
     Written,
     /// When `advance_confirm` is called. For dledger groups.
@@ -104,7 +108,7 @@ pub struct Watermarks {
 
 /// How the last process that used this store ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LastStop {
+pub enum LastShutdown {
     /// It was shut down, or the store is new. No data is lost.
     Clean,
     /// The process died but the machine kept running. No data is lost.
@@ -114,7 +118,7 @@ pub enum LastStop {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Boundary {
+pub enum BoundaryType {
     /// First offset whose store timestamp is not before the given time, or the maximum offset.
     #[default]
     Lower,
@@ -123,7 +127,7 @@ pub enum Boundary {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct QueryResult {
+pub struct QueryMessageResult {
     /// Complete records, newest first.
     pub records: Vec<Bytes>,
     /// Store timestamp and position of the last indexed record.
@@ -132,7 +136,7 @@ pub struct QueryResult {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct RuntimeFigures {
+pub struct StoreStats {
     /// Used fraction (0 to 1) of the disks that contain the commit log and the consume queues.
     pub commit_log_disk_ratio: f64,
     pub consume_queue_disk_ratio: f64,
@@ -154,7 +158,7 @@ pub struct RuntimeFigures {
 }
 
 #[derive(Default)]
-pub(crate) struct Counters {
+pub(crate) struct StoreCounters {
     pub(crate) put_times: AtomicU64,
     pub(crate) put_bytes: AtomicU64,
     pub(crate) put_failed: AtomicU64,
@@ -167,7 +171,7 @@ pub(crate) struct Counters {
 pub(crate) struct AppendState {
     tail: RingTail,
     segment_end: u64,
-    pending: Vec<Arrival>,
+    pending: Vec<MessageArrival>,
     last_timestamp: i64,
     /// In a Raft log: the leader's term while `append` is allowed, otherwise `None`.
     gate: Option<u64>,
@@ -175,49 +179,49 @@ pub(crate) struct AppendState {
     frame: Vec<u8>,
 }
 
-/// State of the thread that is currently writing ([`Store::drive`]).
+/// State of the thread that is currently writing ([`MessageStore::drive`]).
 struct WriterState {
-    batch: Vec<Arrival>,
-    /// Records that are written but not visible yet (`Confirm::External`).
-    unconfirmed: VecDeque<Arrival>,
+    batch: Vec<MessageArrival>,
+    /// Records that are written but not visible yet (`ConfirmMode::External`).
+    unconfirmed: VecDeque<MessageArrival>,
     last_phy: u64,
 }
 
 #[derive(Default)]
-struct Signals {
-    write: Signal,
-    flush: Signal,
-    dispatch: Signal,
-    prepare: Signal,
-    clean: Signal,
+struct BackgroundSignals {
+    write: WakeSignal,
+    flush: WakeSignal,
+    dispatch: WakeSignal,
+    prepare: WakeSignal,
+    clean: WakeSignal,
     stop: AtomicBool,
 }
 
 pub type WatermarkListener = Box<dyn Fn(Watermarks) + Send + Sync>;
-pub type ArrivalListener = Box<dyn Fn(&[Arrival]) + Send + Sync>;
+pub type ArrivalListener = Box<dyn Fn(&[MessageArrival]) + Send + Sync>;
 /// Returns whether a part of the log may be deleted. Called by the thread that deletes files.
 pub type DeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
-struct RootLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
+struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
 
-pub struct Store {
+pub struct MessageStore {
     pub(crate) config: StoreConfig,
-    pub(crate) live: Live,
+    pub(crate) live: DynamicConfig,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) log: Arc<Segments>,
+    pub(crate) log: Arc<LogSegments>,
     /// Only in a Raft log.
     pub(crate) frames: Option<FrameTable>,
     /// Only in a Raft log: notifies the Raft implementation of entries that `append` creates.
-    frame_stamp: OnceLock<Arc<dyn FrameStamp>>,
-    pub(crate) queues: ConsumeQueues,
+    frame_stamp: OnceLock<Arc<dyn FrameAppendHook>>,
+    pub(crate) queues: ConsumeQueueStore,
     pub(crate) index: Option<IndexService>,
-    pub(crate) ring: Ring,
+    pub(crate) ring: LogRing,
     pub(crate) append: Mutex<AppendState>,
     /// Locked after `append`.
-    pub(crate) watched: Mutex<Option<Watched>>,
-    writer: Handover<WriterState>,
+    pub(crate) watched: Mutex<Option<WatchedQueue>>,
+    writer: CombiningLock<WriterState>,
     appended: AtomicU64,
     written: AtomicU64,
     flushed: AtomicU64,
@@ -236,12 +240,12 @@ pub struct Store {
     zeroing_from: AtomicU64,
     zeroing: Mutex<()>,
     prepared: AtomicU64,
-    flush_wanted: Wanted,
+    flush_wanted: WakeRequest,
     flush_done: (Mutex<()>, Condvar),
     /// Locked while the log is synced, from reading `written` until `flushed` is raised. The log must not be cut
     /// meanwhile.
     flushing: Mutex<()>,
-    flush_mark: FlushMark,
+    flush_mark: FlushMarkFile,
     /// Up to this position, the log was written by an earlier process on the same boot. Unsynced data below it must be
     /// written again before it is synced ([`crate::flush_mark`]).
     inherited: AtomicU64,
@@ -261,78 +265,81 @@ pub struct Store {
     closed: AtomicBool,
     pub(crate) delete_now: AtomicBool,
     last_clean: Mutex<Option<Instant>>,
-    pub(crate) clock_steps: Mutex<ClockSteps>,
+    pub(crate) clock_steps: Mutex<ClockStepDetector>,
     /// Where the log ended when this broker began to take messages as a master, and when that was.
     pub(crate) taken_over: Mutex<Option<(u64, Duration)>>,
     last_flush: Mutex<Instant>,
-    pub(crate) cold_readers: ColdReaders,
-    pub(crate) counters: Counters,
+    pub(crate) cold_readers: ColdReaderPool,
+    pub(crate) counters: StoreCounters,
     pub(crate) memory_bytes: u64,
     boot_timestamp: i64,
     recovered_records: u64,
-    last_stop: LastStop,
+    last_stop: LastShutdown,
     /// How many times visible records were cut off.
     cuts: AtomicU64,
     checkpoint: Mutex<CheckpointState>,
-    signals: Arc<Signals>,
+    signals: Arc<BackgroundSignals>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    root_lock: Mutex<Option<RootLock>>,
+    root_lock: Mutex<Option<StoreDirLock>>,
 }
 
 struct CheckpointState {
     files: CheckpointFiles,
-    offsets: Offsets,
+    offsets: RecoveryOffsets,
     last_sync: Instant,
     synced_dispatch: u64,
 }
 
-impl Store {
+impl MessageStore {
     /// Opens a store: locks its folder, refuses unsupported kinds, recovers the content and starts the background
     /// threads.
-    pub fn open(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Store>, Error> {
+    pub fn open(
+        config: StoreConfig,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Arc<MessageStore>, StoreError> {
         Self::open_with_disk(config, clock, Arc::new(RealDisk))
     }
 
-    /// Like [`Store::open`], with other file operations for tests.
+    /// Like [`MessageStore::open`], with other file operations for tests.
     pub fn open_with_disk(
         config: StoreConfig,
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
-    ) -> Result<Arc<Store>, Error> {
+    ) -> Result<Arc<MessageStore>, StoreError> {
         let root = config.root.clone();
-        fs::create_dir_all(&root).map_err(|e| Error::io("create", &root, e))?;
+        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let root_lock = lock(&root)?;
-        crate::kinds::refuse_foreign(&root)?;
-        crate::kinds::refuse_other_mode(&config)?;
-        let (flush_mark, noted) = FlushMark::open(&root)?;
+        crate::format_check::check_supported_format(&root)?;
+        crate::format_check::check_dledger_mode(&config)?;
+        let (flush_mark, noted) = FlushMarkFile::open(&root)?;
         let failed = noted.is_some_and(|noted| noted.failed);
         let clean = !abort_file(&config).exists() && !failed;
         if failed {
             // Remove unsynced content from the page cache. Queues and index are then repaired from what is on disk, as
             // after a power cut.
             for folder in [root.join("consumequeue"), index_dir(&root)] {
-                crate::flush_mark::forget_cached(&folder, &*disk)
-                    .map_err(|e| Error::io("read", folder, e))?;
+                crate::flush_mark::drop_dir_page_cache(&folder, &*disk)
+                    .map_err(|e| StoreError::io("read", folder, e))?;
             }
         }
-        let log = Arc::new(Segments::open(
+        let log = Arc::new(LogSegments::open(
             config.commit_log_dir(),
             config.segment_size,
             disk.clone(),
         )?);
-        log.complete(config.frames.is_some())?;
+        log.check_complete(config.frames.is_some())?;
         log.set_read_ahead(config.read_ahead);
         let compacted = match config.frames {
             Some(_) => Some(crate::frame::prepare(&log)?),
             None => None,
         };
         if log.size() < 2 * END_FILE_MIN_BLANK {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "commit log files of {} bytes are too small for a record",
                 log.size()
             )));
         }
-        let queues = ConsumeQueues::open(
+        let queues = ConsumeQueueStore::open(
             root.join("consumequeue"),
             config.consume_queue_file_size,
             disk.clone(),
@@ -356,7 +363,7 @@ impl Store {
                 "the last files of the commit log are missing, with their messages"
             );
         }
-        let left = Left {
+        let left = PreviousRunState {
             clean,
             failed,
             lacks_end: lost_end.is_some(),
@@ -365,7 +372,7 @@ impl Store {
                 .map(|own| (is_same_boot(&own.boot_id), own.synced)),
             began_in_this_boot: began_in_this_boot(&config),
         };
-        let last_stop = left.last_stop();
+        let last_stop = left.last_shutdown();
         let index = if config.message_index_enable {
             let (slots, max) = (config.max_hash_slot_num, config.max_index_num);
             Some(IndexService::open(
@@ -374,7 +381,7 @@ impl Store {
                 max,
                 disk.clone(),
                 clock.clone(),
-                left.stop_of_index(),
+                left.index_shutdown_kind(),
             )?)
         } else {
             None
@@ -390,7 +397,7 @@ impl Store {
         )?;
         let end = recovered.end;
         if !clean {
-            queues.distrust_files();
+            queues.mark_all_unsynced();
         }
         let flushed = open::flushed(clean, noted, end, &config);
         let flushed = flushed.max(log.min().min(end));
@@ -406,7 +413,7 @@ impl Store {
             Some(compacted) => Some(FrameTable::open(log.clone(), compacted, end)?),
             None => None,
         };
-        let checkpoint = open::settle(&files, &recovered, checkpoint, &config)?;
+        let checkpoint = open::persist_recovery(&files, &recovered, checkpoint, &config)?;
         tracing::info!(
             clean,
             min = log.min(),
@@ -418,20 +425,20 @@ impl Store {
         // After a power loss, other brokers must first be informed that messages may be missing. If this process dies
         // before that, the next one must not mistake the stop for a harmless one, so no boot id is saved.
         let boot = match last_stop {
-            LastStop::PowerLost => None,
-            LastStop::Clean | LastStop::Killed => Some(boot_id()),
+            LastShutdown::PowerLost => None,
+            LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
         };
-        note_running(&config, boot, &*disk)
-            .map_err(|e| Error::io("create", abort_file(&config), e))?;
+        create_abort_file(&config, boot, &*disk)
+            .map_err(|e| StoreError::io("create", abort_file(&config), e))?;
 
         let ring_bytes = config
             .tail_ring_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);
-        let (ring, tail) = Ring::new(ring_bytes, end);
+        let (ring, tail) = LogRing::new(ring_bytes, end);
         let segment_end = end - end % log.size() + log.size();
         let last_timestamp = recovered.last_store_timestamp.unwrap_or(0);
         let now = clock.now_ms();
-        let offsets = Offsets {
+        let offsets = RecoveryOffsets {
             checkpoint,
             boot_id: boot_id(),
             // Differs from every real position, so that the first round saves the offsets.
@@ -441,8 +448,8 @@ impl Store {
             queues: 0,
             index_last_phy: u64::MAX,
         };
-        let signals = Arc::new(Signals::default());
-        let store = Arc::new(Store {
+        let signals = Arc::new(BackgroundSignals::default());
+        let store = Arc::new(MessageStore {
             append: Mutex::new(AppendState {
                 tail,
                 segment_end,
@@ -452,7 +459,7 @@ impl Store {
                 frame: Vec::new(),
             }),
             watched: Mutex::default(),
-            writer: Handover::new(WriterState {
+            writer: CombiningLock::new(WriterState {
                 batch: Vec::new(),
                 unconfirmed: VecDeque::new(),
                 last_phy: recovered.last_phy.unwrap_or(u64::MAX),
@@ -473,7 +480,7 @@ impl Store {
             zeroing_from: AtomicU64::new(u64::MAX),
             zeroing: Mutex::new(()),
             prepared: AtomicU64::new(end),
-            flush_wanted: Wanted::new(),
+            flush_wanted: WakeRequest::new(),
             flush_done: (Mutex::new(()), Condvar::new()),
             flushing: Mutex::new(()),
             flush_mark,
@@ -493,8 +500,8 @@ impl Store {
             clock_steps: Mutex::default(),
             taken_over: Mutex::default(),
             last_flush: Mutex::new(Instant::now()),
-            cold_readers: ColdReaders::default(),
-            counters: Counters::default(),
+            cold_readers: ColdReaderPool::default(),
+            counters: StoreCounters::default(),
             memory_bytes: crate::platform::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
             boot_timestamp: now,
             recovered_records: recovered.records,
@@ -509,7 +516,7 @@ impl Store {
             signals: signals.clone(),
             threads: Mutex::new(Vec::new()),
             root_lock: Mutex::new(Some(root_lock)),
-            live: Live::new(&config),
+            live: DynamicConfig::new(&config),
             config,
             clock,
             disk,
@@ -522,11 +529,11 @@ impl Store {
         });
         store.check_disk();
         store.start_threads()?;
-        store.flush_wanted.ask(&store.signals.flush);
+        store.flush_wanted.request(&store.signals.flush);
         Ok(store)
     }
 
-    fn start_threads(self: &Arc<Self>) -> Result<(), Error> {
+    fn start_threads(self: &Arc<Self>) -> Result<(), StoreError> {
         let interval = self.config.flush_interval.max(Duration::from_millis(1));
         self.thread(
             "store-write",
@@ -536,18 +543,23 @@ impl Store {
                 store.drive_rounds(usize::MAX);
             },
         )?;
-        self.thread("store-flush", |s| &s.flush, interval, Store::flush_round)?;
+        self.thread(
+            "store-flush",
+            |s| &s.flush,
+            interval,
+            MessageStore::flush_round,
+        )?;
         self.thread(
             "store-dispatch",
             |s| &s.dispatch,
             OFFSETS_INTERVAL,
-            Store::dispatch_round,
+            MessageStore::dispatch_round,
         )?;
         self.thread(
             "store-prepare",
             |s| &s.prepare,
             Duration::from_secs(1),
-            Store::prepare_round,
+            MessageStore::prepare_round,
         )?;
         self.thread(
             "store-clean",
@@ -555,7 +567,7 @@ impl Store {
             self.config
                 .clean_resource_interval
                 .min(Duration::from_secs(1)),
-            Store::clean_round,
+            MessageStore::clean_round,
         )
     }
 
@@ -564,10 +576,10 @@ impl Store {
     fn thread(
         self: &Arc<Self>,
         name: &str,
-        signal: fn(&Signals) -> &Signal,
+        signal: fn(&BackgroundSignals) -> &WakeSignal,
         interval: Duration,
-        round: fn(&Store),
-    ) -> Result<(), Error> {
+        round: fn(&MessageStore),
+    ) -> Result<(), StoreError> {
         let (store, signals) = (Arc::downgrade(self), self.signals.clone());
         let body = move || {
             while !signals.stop.load(Ordering::Acquire) {
@@ -584,7 +596,7 @@ impl Store {
         let handle = std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(body)
-            .map_err(|e| Error::io("start a thread for", &self.config.root, e))?;
+            .map_err(|e| StoreError::io("start a thread for", &self.config.root, e))?;
         self.threads.lock().push(handle);
         Ok(())
     }
@@ -594,13 +606,13 @@ impl Store {
     }
 
     /// Returns a queue and creates it if needed. The first access after a start reads the queue's files.
-    pub fn queue(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, Error> {
+    pub fn queue(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         let limit = self.config.max_light_queues;
         if is_light_queue(topic)
             && self.queues.light_queues() >= limit
             && self.queues.find(topic, queue_id)?.is_none()
         {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "{topic} would be a new light queue, and there are {limit} already (maxLmqConsumeQueueNum)"
             )));
         }
@@ -617,13 +629,13 @@ impl Store {
 
     /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None` if that requires
     /// reading its files.
-    pub fn known_end(&self, topic: &str, queue_id: i32) -> Option<i64> {
-        self.queues.known_end(topic, queue_id)
+    pub fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
+        self.queues.cached_end_offset(topic, queue_id)
     }
 
     /// Sets the listener that is called when a queue's files are read for the first time. Only the first call has an
     /// effect.
-    pub fn on_queue_loaded(&self, listener: QueueListener) {
+    pub fn on_queue_loaded(&self, listener: QueueLoadListener) {
         let _ = self.queues.on_load.set(listener);
     }
 
@@ -692,11 +704,11 @@ impl Store {
         assert!(w.written >= w.confirm, "{w:?}");
     }
 
-    pub fn set_confirm(&self, confirm: Confirm) {
+    pub fn set_confirm(&self, confirm: ConfirmMode) {
         self.confirm_limit
             .store(self.confirm_offset(), Ordering::Release);
         self.external_confirm
-            .store(confirm == Confirm::External, Ordering::Release);
+            .store(confirm == ConfirmMode::External, Ordering::Release);
     }
 
     /// Makes records that end at or below `offset` visible as soon as they are written. A lower value than before has
@@ -719,11 +731,11 @@ impl Store {
 
     /// Sets the function that is asked before a file of the log is deleted. It can only be set once. A file that must
     /// be kept stays even if the disk is full.
-    pub fn guard_deletion(&self, guard: DeletionGuard) {
+    pub fn set_deletion_guard(&self, guard: DeletionGuard) {
         let _ = self.deletion_guard.set(guard);
     }
 
-    fn tell_watermarks(&self) {
+    fn notify_watermarks(&self) {
         let watermarks = self.watermarks();
         for listener in self.watermark_listeners.read().iter() {
             listener(watermarks);
@@ -734,7 +746,7 @@ impl Store {
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         if self.flushed() < position {
-            self.flush_wanted.ask(&self.signals.flush);
+            self.flush_wanted.request(&self.signals.flush);
         }
         let mut guard = self.flush_done.0.lock();
         while self.flushed() < position {
@@ -752,7 +764,7 @@ impl Store {
     }
 
     pub(crate) fn poison(&self, reason: String) {
-        self.flush_mark.failed();
+        self.flush_mark.record_failure();
         {
             let mut poison = self.poison.lock();
             if poison.is_none() {
@@ -767,7 +779,7 @@ impl Store {
         let _guard = self.flush_done.0.lock();
         self.flush_done.1.notify_all();
         drop(_guard);
-        self.tell_watermarks();
+        self.notify_watermarks();
     }
 
     /// Why the store failed. It accepts no writes until the broker is restarted.
@@ -775,15 +787,17 @@ impl Store {
         self.poison.lock().clone()
     }
 
-    pub fn writable(&self) -> Result<(), NotWritable> {
+    pub fn writable(&self) -> Result<(), NotWritableReason> {
         if self.closed.load(Ordering::Acquire) {
-            return Err(NotWritable::Shutdown);
+            return Err(NotWritableReason::Shutdown);
         }
         if self.poisoned.load(Ordering::Acquire) {
-            return Err(NotWritable::Poisoned(self.poisoned().unwrap_or_default()));
+            return Err(NotWritableReason::Poisoned(
+                self.poisoned().unwrap_or_default(),
+            ));
         }
         if self.is_disk_full.load(Ordering::Acquire) {
-            return Err(NotWritable::DiskFull(
+            return Err(NotWritableReason::DiskFull(
                 self.disk_full.lock().clone().unwrap_or_default(),
             ));
         }
@@ -796,17 +810,18 @@ impl Store {
 
     /// Makes the existing queues of a topic refuse or accept appends. This fixes the last record of a topic that is
     /// being deleted. If the topic is created again, its new queues accept records.
-    pub fn refuse_topic(&self, topic: &str, refused: bool) {
-        self.queues.refuse_topic(topic, refused);
+    pub fn set_topic_blocked(&self, topic: &str, refused: bool) {
+        self.queues.set_topic_blocked(topic, refused);
     }
 
     /// Whether the topic has a record at or after this position of the log.
-    pub fn topic_reaches(&self, topic: &str, position: u64) -> Result<bool, Error> {
-        Ok(self.confirm_offset() > position && self.queues.topic_reaches(topic, position)?)
+    pub fn topic_has_records_from(&self, topic: &str, position: u64) -> Result<bool, StoreError> {
+        Ok(self.confirm_offset() > position
+            && self.queues.topic_has_records_from(topic, position)?)
     }
 
     /// Deletes the queues of a topic. Its records stay in the log until retention deletes them.
-    pub fn delete_topic(&self, topic: &str) -> Result<(), Error> {
+    pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         // First save that no queues are expected. Otherwise, after a crash in between, the next start would treat the
         // deleted queues as missing.
         self.save_offsets(false)?;
@@ -816,9 +831,9 @@ impl Store {
         checkpoint
             .files
             .write(&checkpoint.offsets)
-            .map_err(|e| Error::io("write", path, e))?;
-        forget_table(&self.config)?;
-        self.note_deletion();
+            .map_err(|e| StoreError::io("write", path, e))?;
+        remove_queue_table(&self.config)?;
+        self.record_topic_deletion();
         self.queues.delete_topic(topic)
     }
 
@@ -834,12 +849,12 @@ impl Store {
         removed
     }
 
-    pub fn runtime_figures(&self) -> RuntimeFigures {
+    pub fn stats(&self) -> StoreStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let log = self.disk.usage(self.log.dir());
         let queues = self.disk.usage(&self.config.root);
         let written = self.written();
-        RuntimeFigures {
+        StoreStats {
             commit_log_disk_ratio: log.ratio(),
             consume_queue_disk_ratio: queues.ratio(),
             disk_total_bytes: log.total,
@@ -882,7 +897,7 @@ impl Store {
         if !self.poisoned.load(Ordering::Acquire) {
             match self.save_offsets(true) {
                 Ok(()) if self.written() == self.appended() => {
-                    self.flush_mark.synced(self.flushed());
+                    self.flush_mark.record_sync(self.flushed());
                     // Without this file, a Java broker trusts all files.
                     if let Err(error) = fs::remove_file(abort_file(&self.config)) {
                         tracing::warn!(%error, "the abort file could not be removed");
@@ -890,7 +905,10 @@ impl Store {
                 }
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::error!(error = chain(&error), "the last offsets could not be saved");
+                    tracing::error!(
+                        error = error_chain(&error),
+                        "the last offsets could not be saved"
+                    );
                     self.background_failed(error);
                 }
             }
@@ -918,7 +936,7 @@ impl Store {
     }
 }
 
-impl Drop for Store {
+impl Drop for MessageStore {
     /// Without a previous `shutdown`, the files stay as after `kill -9`.
     fn drop(&mut self) {
         self.stop_threads();
@@ -926,7 +944,7 @@ impl Drop for Store {
 }
 
 /// Returns an error and its causes as one line.
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -937,9 +955,9 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn forget_table(config: &StoreConfig) -> Result<(), Error> {
+fn remove_queue_table(config: &StoreConfig) -> Result<(), StoreError> {
     let table = config.root.join(QUEUE_TABLE);
-    queue_table::remove(&table).map_err(|e| Error::io("remove", table, e))
+    queue_table::remove(&table).map_err(|e| StoreError::io("remove", table, e))
 }
 
 /// Content of the file `abort`: the process id, as upstream writes it, and in a second line the boot id.
@@ -953,7 +971,11 @@ fn abort_text(boot: Option<[u8; 16]>) -> String {
 
 /// Creates the file `abort` and syncs it before any message is accepted, so that a later power cut does not look like a
 /// clean stop. If the disk is full, the file stays empty. The next start then assumes a power loss.
-fn note_running(config: &StoreConfig, boot: Option<[u8; 16]>, disk: &dyn Disk) -> io::Result<()> {
+fn create_abort_file(
+    config: &StoreConfig,
+    boot: Option<[u8; 16]>,
+    disk: &dyn Disk,
+) -> io::Result<()> {
     let file = File::create(abort_file(config))?;
     match (&file).write_all(abort_text(boot).as_bytes()) {
         Err(e) if e.kind() == io::ErrorKind::StorageFull => file.set_len(0)?,
@@ -975,7 +997,7 @@ fn abort_file(config: &StoreConfig) -> PathBuf {
     config.root.join("abort")
 }
 
-fn lock(root: &std::path::Path) -> Result<RootLock, Error> {
+fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
     use rustix::fs::FlockOperation::NonBlockingLockExclusive;
     let path = root.join("lock");
     let mut file = OpenOptions::new()
@@ -984,7 +1006,7 @@ fn lock(root: &std::path::Path) -> Result<RootLock, Error> {
         .create(true)
         .truncate(false)
         .open(&path)
-        .map_err(|e| Error::io("open", &path, e))?;
+        .map_err(|e| StoreError::io("open", &path, e))?;
     // `flock` keeps out a second store in the same process, `fcntl_lock` a Java broker (`FileChannel.tryLock`).
     for result in [
         rustix::fs::flock(&file, NonBlockingLockExclusive),
@@ -993,14 +1015,14 @@ fn lock(root: &std::path::Path) -> Result<RootLock, Error> {
         match result {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK | rustix::io::Errno::ACCESS) => {
-                return Err(Error::Locked(root.to_owned()));
+                return Err(StoreError::Locked(root.to_owned()));
             }
-            Err(e) => return Err(Error::io("lock", path, e.into())),
+            Err(e) => return Err(StoreError::io("lock", path, e.into())),
         }
     }
     file.write_all(b"lock")
-        .map_err(|e| Error::io("write", &path, e))?;
-    Ok(RootLock(file))
+        .map_err(|e| StoreError::io("write", &path, e))?;
+    Ok(StoreDirLock(file))
 }
 
 /// Number of files that the queues may keep open: a quarter of the process's limit, because connections need most of

@@ -21,10 +21,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 pub use progress::{TimerProgress, TimerProgressFiles, synced_timer_progress};
-pub use upstream::{HandOver as TimerHandOver, TimerCheckpoint, UpstreamTimers};
+pub use upstream::{TimerCheckpoint, TimerExportParams as TimerHandOver, UpstreamTimerFiles};
 
 use crate::disk::read_full_at;
-use crate::record::{Record, i32_at, i64_at, java_hash};
+use crate::record::{StoredRecord, i32_at, i64_at, java_hash};
 use crate::segment::{file_name, numbered_files};
 use crate::slot_file::replace_file;
 
@@ -40,7 +40,7 @@ pub const TIMER_ROLL_TIMES: &str = "TIMER_ROLL_TIMES";
 pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// Length of a file's period in ms.
-const SPAN_MS: i64 = 1 << 20;
+const BUCKET_MS: i64 = 1 << 20;
 /// | due 8 | position in the log 8 | size of the record 4 | Java hash of the real topic 4 | kind 4 | CRC of the rest 4 |
 const UNIT: usize = 32;
 /// Limit of units that are read at once.
@@ -48,7 +48,7 @@ const READ_UNITS: usize = 8 << 10;
 
 /// The meaning of a record of the timer topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum TimerKind {
+pub enum TimerRecordKind {
     /// A message to deliver.
     Message,
     /// A copy that Apache's broker made (`TIMER_ROLL_TIMES`). It replaces earlier records with the same key.
@@ -59,7 +59,7 @@ pub enum TimerKind {
     Replaced,
 }
 
-impl TimerKind {
+impl TimerRecordKind {
     const ALL: [Self; 4] = [Self::Message, Self::Rolled, Self::Delete, Self::Replaced];
 
     fn number(self) -> u8 {
@@ -76,7 +76,7 @@ impl TimerKind {
     }
 
     /// The change of the number of waiting messages.
-    fn counts(self) -> i64 {
+    fn pending_delta(self) -> i64 {
         match self {
             Self::Message | Self::Rolled => 1,
             Self::Delete | Self::Replaced => -1,
@@ -93,7 +93,7 @@ pub struct TimerUnit {
     pub size: u32,
     /// Java's `String.hashCode` of the real topic.
     pub topic_hash: i32,
-    pub kind: TimerKind,
+    pub kind: TimerRecordKind,
 }
 
 impl TimerUnit {
@@ -120,13 +120,13 @@ impl TimerUnit {
             phy_offset: i64_at(fields, 8)? as u64,
             size: i32_at(fields, 16)? as u32,
             topic_hash: i32_at(fields, 20)?,
-            kind: TimerKind::from_number(i32_at(fields, 24)? as u32 as u64)?,
+            kind: TimerRecordKind::from_number(i32_at(fields, 24)? as u32 as u64)?,
         })
     }
 
     /// The entry for a record, and a second one if the record replaces another. None if the record has no time.
-    pub fn of_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
-        let record = Record::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
+    pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
+        let record = StoredRecord::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
         let number = |name: &str| record.property(name)?.parse::<i64>().ok();
         let replaced = number(TIMER_ROLLED_FROM).and_then(|at| u64::try_from(at).ok());
         let unit = Self {
@@ -135,35 +135,37 @@ impl TimerUnit {
             size: record.size as u32,
             topic_hash: java_hash(0, &record.property("REAL_TOPIC").unwrap_or_default()),
             kind: match () {
-                () if record.property(TIMER_DEL_UNIQKEY).is_some() => TimerKind::Delete,
-                () if replaced.is_none() && number(TIMER_ROLL_TIMES).is_some() => TimerKind::Rolled,
-                () => TimerKind::Message,
+                () if record.property(TIMER_DEL_UNIQKEY).is_some() => TimerRecordKind::Delete,
+                () if replaced.is_none() && number(TIMER_ROLL_TIMES).is_some() => {
+                    TimerRecordKind::Rolled
+                }
+                () => TimerRecordKind::Message,
             },
         };
         let replaced = replaced.map(|phy_offset| Self {
             phy_offset,
             size: 0,
-            kind: TimerKind::Replaced,
+            kind: TimerRecordKind::Replaced,
             ..unit
         });
         Some((unit, replaced))
     }
 }
 
-fn span_of(due_ms: i64) -> i64 {
-    due_ms.max(0) / SPAN_MS * SPAN_MS
+fn bucket_of(due_ms: i64) -> i64 {
+    due_ms.max(0) / BUCKET_MS * BUCKET_MS
 }
 
 /// A unit in memory, without its time. One million units need 16 MB.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Near {
+struct CompactTimerUnit {
     /// The kind is in the two highest bits, the position in the log in the others.
     place: u64,
     size: u32,
     topic_hash: i32,
 }
 
-impl Near {
+impl CompactTimerUnit {
     const KIND_SHIFT: u32 = 62;
 
     fn new(unit: &TimerUnit) -> Self {
@@ -181,14 +183,14 @@ impl Near {
             phy_offset: self.place & ((1 << Self::KIND_SHIFT) - 1),
             size: self.size,
             topic_hash: self.topic_hash,
-            kind: TimerKind::from_number(self.place >> Self::KIND_SHIFT)
-                .unwrap_or(TimerKind::Message),
+            kind: TimerRecordKind::from_number(self.place >> Self::KIND_SHIFT)
+                .unwrap_or(TimerRecordKind::Message),
         }
     }
 }
 
 #[derive(Default)]
-struct Span {
+struct TimerBucket {
     /// Number of units in the file.
     units: u64,
     /// Whether the file must be synced.
@@ -197,7 +199,7 @@ struct Span {
     waiting: HashMap<i32, i64>,
 }
 
-impl Span {
+impl TimerBucket {
     fn count(&mut self, topic_hash: i32, by: i64) {
         let waiting = self.waiting.entry(topic_hash).or_default();
         *waiting += by;
@@ -211,9 +213,9 @@ impl Span {
 pub struct TimerIndex {
     dir: PathBuf,
     /// The files by the begin of their period.
-    spans: BTreeMap<i64, Span>,
+    spans: BTreeMap<i64, TimerBucket>,
     /// The units of the current period by time.
-    near: BTreeMap<i64, Vec<Near>>,
+    near: BTreeMap<i64, Vec<CompactTimerUnit>>,
     /// Files of periods that begin before this time are in `near`.
     near_until: i64,
     /// Messages that are due before this time were delivered before the index was opened.
@@ -233,18 +235,18 @@ impl TimerIndex {
         };
         for base in numbered_files(&index.dir)? {
             let begin = i64::try_from(base).unwrap_or(i64::MAX);
-            if begin.saturating_add(SPAN_MS) <= from_ms {
+            if begin.saturating_add(BUCKET_MS) <= from_ms {
                 fs::remove_file(index.path(begin))?;
                 continue;
             }
-            let mut span = Span {
+            let mut span = TimerBucket {
                 // An incomplete unit at the end will be overwritten.
                 units: fs::metadata(index.path(begin))?.len() / UNIT as u64,
-                ..Span::default()
+                ..TimerBucket::default()
             };
             index.read(begin, span.units, |unit| {
                 if unit.due_ms >= from_ms {
-                    span.count(unit.topic_hash, unit.kind.counts());
+                    span.count(unit.topic_hash, unit.kind.pending_delta());
                 }
             })?;
             index.spans.insert(begin, span);
@@ -300,7 +302,10 @@ impl TimerIndex {
     pub fn add(&mut self, units: &[TimerUnit]) -> io::Result<()> {
         let mut by_span: BTreeMap<i64, Vec<&TimerUnit>> = BTreeMap::new();
         for unit in units {
-            by_span.entry(span_of(unit.due_ms)).or_default().push(unit);
+            by_span
+                .entry(bucket_of(unit.due_ms))
+                .or_default()
+                .push(unit);
         }
         for (begin, units) in by_span {
             let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.encode()).collect();
@@ -315,10 +320,10 @@ impl TimerIndex {
             span.units += units.len() as u64;
             span.is_dirty = true;
             for unit in units {
-                span.count(unit.topic_hash, unit.kind.counts());
+                span.count(unit.topic_hash, unit.kind.pending_delta());
                 if begin < self.near_until {
                     let slot = self.near.entry(unit.due_ms).or_default();
-                    slot.push(Near::new(unit));
+                    slot.push(CompactTimerUnit::new(unit));
                 }
             }
         }
@@ -360,14 +365,14 @@ impl TimerIndex {
                     return Ok(None);
                 }
                 let (due, near) = slot.remove_entry();
-                if let Some(span) = self.spans.get_mut(&span_of(due)) {
+                if let Some(span) = self.spans.get_mut(&bucket_of(due)) {
                     for unit in &near {
-                        let counts = unit.unit(due).kind.counts();
+                        let counts = unit.unit(due).kind.pending_delta();
                         span.count(unit.topic_hash, -counts);
                     }
                 }
                 let units = near.into_iter().map(|near| near.unit(due)).collect();
-                return Ok(Some((due, in_order(units))));
+                return Ok(Some((due, sort_and_dedup(units))));
             }
             if !self.load_next(until)? {
                 return Ok(None);
@@ -383,34 +388,36 @@ impl TimerIndex {
         if begin > until {
             return Ok(false);
         }
-        let mut near: BTreeMap<i64, Vec<Near>> = BTreeMap::new();
+        let mut near: BTreeMap<i64, Vec<CompactTimerUnit>> = BTreeMap::new();
         self.read(begin, span.units, |unit| {
             if unit.due_ms >= self.from_ms {
-                near.entry(unit.due_ms).or_default().push(Near::new(&unit));
+                near.entry(unit.due_ms)
+                    .or_default()
+                    .push(CompactTimerUnit::new(&unit));
             }
         })?;
         for (due, units) in near {
             self.near.entry(due).or_default().extend(units);
         }
-        self.near_until = begin + SPAN_MS;
+        self.near_until = begin + BUCKET_MS;
         Ok(true)
     }
 
     /// Removes all units that are due before `until`. New units may be added there afterwards.
     pub fn remove_before(&mut self, until: i64) -> io::Result<()> {
-        self.forget_before(until)?;
-        let Some(mut span) = self.spans.remove(&span_of(until)) else {
+        self.delete_files_before(until)?;
+        let Some(mut span) = self.spans.remove(&bucket_of(until)) else {
             return Ok(());
         };
         let mut kept = Vec::new();
-        self.read(span_of(until), span.units, |unit| {
+        self.read(bucket_of(until), span.units, |unit| {
             if unit.due_ms >= until {
                 kept.extend(unit.encode());
             }
         })?;
-        replace_file(&self.path(span_of(until)), &kept)?;
+        replace_file(&self.path(bucket_of(until)), &kept)?;
         span.units = (kept.len() / UNIT) as u64;
-        self.spans.insert(span_of(until), span);
+        self.spans.insert(bucket_of(until), span);
         self.from_ms = i64::MIN;
         Ok(())
     }
@@ -422,9 +429,9 @@ impl TimerIndex {
     }
 
     /// Deletes the files of periods that end before `until`.
-    pub fn forget_before(&mut self, until: i64) -> io::Result<()> {
+    pub fn delete_files_before(&mut self, until: i64) -> io::Result<()> {
         while let Some((&begin, _)) = self.spans.first_key_value() {
-            if begin + SPAN_MS > until {
+            if begin + BUCKET_MS > until {
                 break;
             }
             match fs::remove_file(self.path(begin)) {
@@ -450,14 +457,14 @@ impl TimerIndex {
         from_ms: i64,
         mut each: impl FnMut(TimerUnit) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (begin, span) in self.spans.range(span_of(from_ms)..) {
+        for (begin, span) in self.spans.range(bucket_of(from_ms)..) {
             let mut units = Vec::with_capacity(span.units as usize);
             self.read(*begin, span.units, |unit| {
                 if unit.due_ms >= from_ms {
                     units.push(unit);
                 }
             })?;
-            in_order(units).into_iter().try_for_each(&mut each)?;
+            sort_and_dedup(units).into_iter().try_for_each(&mut each)?;
         }
         Ok(())
     }
@@ -466,26 +473,26 @@ impl TimerIndex {
     /// elsewhere.
     pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerUnit>> {
         let mut found = Vec::new();
-        for (begin, span) in self.spans.range(span_of(from_ms)..) {
+        for (begin, span) in self.spans.range(bucket_of(from_ms)..) {
             self.read(*begin, span.units, |unit| {
                 if unit.due_ms >= from_ms && log.contains(&unit.phy_offset) {
                     found.push(unit);
                 }
             })?;
         }
-        Ok(in_order(found))
+        Ok(sort_and_dedup(found))
     }
 }
 
 /// Sorts the units by time and position. Removes duplicates and replaced units.
-fn in_order(mut units: Vec<TimerUnit>) -> Vec<TimerUnit> {
+fn sort_and_dedup(mut units: Vec<TimerUnit>) -> Vec<TimerUnit> {
     // A unit of the kind `Replaced` comes directly behind the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
     units.dedup();
     let place = |unit: &TimerUnit| (unit.due_ms, unit.phy_offset);
     let mut kept: Vec<TimerUnit> = Vec::with_capacity(units.len());
     for unit in units {
-        if unit.kind != TimerKind::Replaced {
+        if unit.kind != TimerRecordKind::Replaced {
             kept.push(unit);
         } else if kept.last().is_some_and(|last| place(last) == place(&unit)) {
             kept.pop();

@@ -1,6 +1,6 @@
 //! Items that wait until the log has reached a position.
 //!
-//! The watermark is raised first, then [`Waiters::release`] takes the lock. [`Waiters::wait`] reads the watermark under
+//! The watermark is raised first, then [`WatermarkWaiters::release`] takes the lock. [`WatermarkWaiters::wait`] reads the watermark under
 //! the same lock. So every item is released exactly once.
 
 use std::collections::VecDeque;
@@ -8,15 +8,15 @@ use std::collections::VecDeque;
 use crate::sync::Mutex;
 
 /// Sorted by position.
-pub struct Waiters<T>(Mutex<VecDeque<(u64, T)>>);
+pub struct WatermarkWaiters<T>(Mutex<VecDeque<(u64, T)>>);
 
-impl<T> Default for Waiters<T> {
+impl<T> Default for WatermarkWaiters<T> {
     fn default() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
 }
 
-impl<T> Waiters<T> {
+impl<T> WatermarkWaiters<T> {
     /// Keeps `item` until position `end` is reached. If `reached`, which reads the watermark, returns at least `end`
     /// already, the item is returned immediately.
     pub fn wait(&self, end: u64, item: T, reached: impl Fn() -> u64) -> Option<T> {
@@ -69,7 +69,7 @@ impl<T> Waiters<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Waiters<T> {
+impl<T> std::fmt::Debug for WatermarkWaiters<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Waiters").finish_non_exhaustive()
     }

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use store::{FlushDiskType, NotWritable, PutError, Store, StoreConfig};
+use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfig};
 
 use common::*;
 
@@ -77,19 +77,19 @@ fn config(root: &Path) -> StoreConfig {
 }
 
 /// The messages that were sent, in order. A message counts as acknowledged if it was written before `drive` returned.
-struct Sender {
+struct TestProducer {
     acknowledged: Vec<Vec<u8>>,
     /// Messages that were appended while the disk was full. The producer has no answer for them yet.
     waiting: Vec<(u64, Vec<u8>)>,
 }
 
-impl Sender {
+impl TestProducer {
     /// Appends until the store refuses, and returns its reason.
-    fn until_refused(&mut self, store: &Store) -> NotWritable {
+    fn until_refused(&mut self, store: &MessageStore) -> NotWritableReason {
         loop {
             let n = self.acknowledged.len() + self.waiting.len();
             let body = vec![n as u8; BODY];
-            let message = Message {
+            let message = TestMessage {
                 body: &body,
                 key: &format!("k{n}"),
                 ..Default::default()
@@ -110,7 +110,7 @@ impl Sender {
         }
     }
 
-    fn settle(&mut self, store: &Store) {
+    fn settle(&mut self, store: &MessageStore) {
         for (end, body) in self.waiting.drain(..) {
             assert!(
                 store.written() >= end,
@@ -129,8 +129,8 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         let root = disk.path().join("store");
         let mut config = config(&root);
         config.flush = flush;
-        let mut store: Arc<Store> = open(config.clone());
-        let mut sender = Sender {
+        let mut store: Arc<MessageStore> = open(config.clone());
+        let mut sender = TestProducer {
             acknowledged: Vec::new(),
             waiting: Vec::new(),
         };
@@ -138,7 +138,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         for round in 0..4 {
             let ballast = disk.leave(room);
             let reason = sender.until_refused(&store);
-            assert!(matches!(reason, NotWritable::DiskFull(_)), "{reason}");
+            assert!(matches!(reason, NotWritableReason::DiskFull(_)), "{reason}");
             assert_eq!(store.poisoned(), None);
             // The store retries by itself, so waiting messages may be written at any moment.
             let seen = bodies(&store, "t", 0, 0);
@@ -176,11 +176,7 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
         store.shutdown();
         drop(store);
         let store = open(config);
-        assert_eq!(
-            store.runtime_figures().recovered_records,
-            0,
-            "stopped in order"
-        );
+        assert_eq!(store.stats().recovered_records, 0, "stopped in order");
         assert!(bodies(&store, "t", 0, 0) == sender.acknowledged);
         let last = sender.acknowledged.len() - 1;
         let found = store.query("t", &format!("k{last}"), 9, 0, i64::MAX);
@@ -199,14 +195,14 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     config.disk_space_clean_forcibly_ratio = 85;
     config.clean_resource_interval = std::time::Duration::from_millis(50);
     let store = open(config.clone());
-    let mut sender = Sender {
+    let mut sender = TestProducer {
         acknowledged: Vec::new(),
         waiting: Vec::new(),
     };
     // The reason is either the configured limit, which is checked regularly, or a failed write.
     let reason = sender.until_refused(&store);
-    assert!(matches!(reason, NotWritable::DiskFull(_)), "{reason}");
-    let ratio = || store.runtime_figures().commit_log_disk_ratio;
+    assert!(matches!(reason, NotWritableReason::DiskFull(_)), "{reason}");
+    let ratio = || store.stats().commit_log_disk_ratio;
     wait(|| ratio() > 0.9 && store.writable().is_err());
     assert_eq!(
         store.min_offset("t", 0),
@@ -230,13 +226,15 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
                 &store,
                 "t",
                 0,
-                &[Message {
+                &[TestMessage {
                     body: &body,
                     ..Default::default()
                 }],
             ) {
                 Ok(_) => true,
-                Err(PutError::Busy(_) | PutError::NotWritable(NotWritable::DiskFull(_))) => false,
+                Err(PutError::Busy(_) | PutError::NotWritable(NotWritableReason::DiskFull(_))) => {
+                    false
+                }
                 Err(error) => panic!("{error}"),
             }
         });
@@ -276,12 +274,12 @@ fn a_file_of_two_slots_is_saved_on_a_full_disk() {
 
 /// An ext4 file system in a sparse file, on a disk that has less space than the file system's size. When the space is
 /// used up, writes to ext4 fail as on a broken device.
-struct Thin {
+struct ThinProvisionedDisk {
     image: std::path::PathBuf,
     at: tempfile::TempDir,
 }
 
-impl Thin {
+impl ThinProvisionedDisk {
     /// Returns `None` if this machine has no loop devices or lacks the tools.
     fn mount(on: &SmallDisk, bytes: u64) -> Option<Self> {
         let image = on.path().join("image");
@@ -314,7 +312,7 @@ impl Thin {
     }
 }
 
-impl Drop for Thin {
+impl Drop for ThinProvisionedDisk {
     fn drop(&mut self) {
         self.unmount();
     }
@@ -325,7 +323,7 @@ impl Drop for Thin {
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn what_ext4_failed_to_write_is_on_disk_once_it_counts_as_flushed_after_a_restart() {
     let disk = SmallDisk::of(64 << 20);
-    let Some(thin) = Thin::mount(&disk, 48 << 20) else {
+    let Some(thin) = ThinProvisionedDisk::mount(&disk, 48 << 20) else {
         println!("not run: an ext4 cannot be mounted here");
         return;
     };

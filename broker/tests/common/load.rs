@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use protocol::header::SendMessageRequestHeader;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
@@ -23,11 +23,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(5);
 const BATCH: i32 = 32;
 
 /// Queue id and queue offset.
-pub(crate) type Place = (i32, i64);
+pub(crate) type QueuePosition = (i32, i64);
 /// The bodies of acknowledged messages, each with the queue and offset from its answer.
-pub(crate) type Acknowledged = BTreeMap<String, Place>;
+pub(crate) type AcknowledgedMessages = BTreeMap<String, QueuePosition>;
 /// Bodies that were found, by place.
-pub(crate) type Found = BTreeMap<Place, String>;
+pub(crate) type FoundMessages = BTreeMap<QueuePosition, String>;
 
 /// A message without a queue id, so that the broker chooses one.
 pub(crate) fn message(body: &str) -> RemotingCommand {
@@ -44,14 +44,14 @@ pub(crate) fn message(body: &str) -> RemotingCommand {
 }
 
 /// The place of the message according to this answer; `None` if it was not acknowledged.
-pub(crate) fn place(answer: &RemotingCommand) -> Option<Place> {
+pub(crate) fn place(answer: &RemotingCommand) -> Option<QueuePosition> {
     let field = |name: &str| answer.ext(name).unwrap().parse::<i64>().unwrap();
     (answer.code == response_code::SUCCESS).then(|| (field("queueId") as i32, field("queueOffset")))
 }
 
 #[derive(Default)]
-struct Seen {
-    acknowledged: Mutex<Acknowledged>,
+struct LoadState {
+    acknowledged: Mutex<AcknowledgedMessages>,
     count: AtomicU64,
     longest_gap_ms: AtomicU64,
     /// The broker that accepts messages, as far as the senders know.
@@ -61,14 +61,14 @@ struct Seen {
 
 /// Senders that run until they are stopped, each with one request in flight. They use any broker that accepts their
 /// messages.
-pub(crate) struct Load {
-    seen: Arc<Seen>,
+pub(crate) struct LoadGenerator {
+    seen: Arc<LoadState>,
     senders: Vec<JoinHandle<()>>,
 }
 
-impl Load {
+impl LoadGenerator {
     pub(crate) fn start(addresses: &[String], senders: u64) -> Self {
-        let seen = Arc::<Seen>::default();
+        let seen = Arc::<LoadState>::default();
         let senders = (0..senders)
             .map(|sender| tokio::spawn(send_on(addresses.to_vec(), sender, Arc::clone(&seen))))
             .collect();
@@ -84,7 +84,7 @@ impl Load {
         .await;
     }
 
-    pub(crate) fn so_far(&self) -> Acknowledged {
+    pub(crate) fn so_far(&self) -> AcknowledgedMessages {
         self.seen.acknowledged.lock().unwrap().clone()
     }
 
@@ -93,7 +93,7 @@ impl Load {
         Duration::from_millis(self.seen.longest_gap_ms.swap(0, Ordering::Relaxed))
     }
 
-    pub(crate) async fn stop(self) -> Acknowledged {
+    pub(crate) async fn stop(self) -> AcknowledgedMessages {
         self.seen.stop.store(true, Ordering::Relaxed);
         for sender in self.senders {
             sender.await.unwrap();
@@ -104,7 +104,7 @@ impl Load {
     }
 }
 
-async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<Seen>) {
+async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<LoadState>) {
     let client = RemotingClient::default();
     let mut last = Instant::now();
     for n in 0.. {
@@ -133,9 +133,9 @@ async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<Seen>) {
 }
 
 /// Reads every message of the topic that this broker shows.
-pub(crate) async fn read_all(address: &str) -> Found {
-    let admin = Admin::new(RemotingClient::default(), "");
-    let mut found = Found::new();
+pub(crate) async fn read_all(address: &str) -> FoundMessages {
+    let admin = AdminClient::new(RemotingClient::default(), "");
+    let mut found = FoundMessages::new();
     for queue in 0..QUEUES {
         let (mut offset, max) = (0, admin.max_offset(address, TOPIC, queue).await.unwrap());
         while offset < max {
@@ -157,7 +157,7 @@ pub(crate) async fn read_all(address: &str) -> Found {
 }
 
 /// Checks that every acknowledged message is at its place.
-pub(crate) fn check(who: &str, acknowledged: &Acknowledged, found: &Found) {
+pub(crate) fn check(who: &str, acknowledged: &AcknowledgedMessages, found: &FoundMessages) {
     let missing: Vec<_> = acknowledged
         .iter()
         .filter(|(body, at)| found.get(at) != Some(body))

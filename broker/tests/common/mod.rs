@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 
 /// A random generator (xorshift) that decides the faults and their times.
-pub(crate) struct Draw(u64);
+pub(crate) struct Rng(u64);
 
-impl Draw {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         // The first numbers of small seeds would be similar.
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)

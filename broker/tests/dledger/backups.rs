@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-use backup::{Objects, Source, restore};
+use backup::{BackupRepository, BackupSource, restore};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
-use crate::common::load::{Acknowledged, Load, TOPIC};
+use crate::common::load::{AcknowledgedMessages, LoadGenerator, TOPIC};
 use crate::common::until;
-use crate::group::{Cluster, Node};
+use crate::group::{DLedgerCluster, TestMember};
 
 const GROUP: &str = "billing";
 
@@ -19,12 +19,17 @@ fn now_ms() -> i64 {
 }
 
 /// Backs up a member until its backup has everything that was acknowledged before. Returns this.
-async fn back_up(cluster: &Cluster, load: &Load, node: &Node, to: &Path) -> Acknowledged {
+async fn back_up(
+    cluster: &DLedgerCluster,
+    load: &LoadGenerator,
+    node: &TestMember,
+    to: &Path,
+) -> AcknowledgedMessages {
     let acknowledged = load.so_far();
     let leader = cluster.leader(|_| true).await;
     let end = cluster.status(leader).await.unwrap().last_offset as u64;
-    let to = Objects::create(to.to_str().unwrap()).unwrap();
-    let mut source = Source::new(node.store.clone(), None);
+    let to = BackupRepository::create(to.to_str().unwrap()).unwrap();
+    let mut source = BackupSource::new(node.store.clone(), None);
     until("the backup has what was acknowledged", async || {
         let created = source.back_up(&to, now_ms()).await.unwrap();
         created.log.end >= end
@@ -34,7 +39,7 @@ async fn back_up(cluster: &Cluster, load: &Load, node: &Node, to: &Path) -> Ackn
 }
 
 /// The members that a member knows, and those of them that vote.
-async fn members(cluster: &Cluster, at: usize) -> (usize, usize) {
+async fn members(cluster: &DLedgerCluster, at: usize) -> (usize, usize) {
     let status = cluster.status(at).await.unwrap();
     let voters = status.members.iter().filter(|member| member.voter);
     (status.members.len(), voters.count())
@@ -48,7 +53,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         fs::create_dir(at(name)).unwrap();
     }
     let more = "flushConsumerOffsetInterval=100\nslaveSyncIntervalMs=100\n";
-    let mut old = Cluster::start(&at("old"), 3, "SYNC_FLUSH", more).await;
+    let mut old = DLedgerCluster::start(&at("old"), 3, "SYNC_FLUSH", more).await;
     let load = old.load();
     old.all_sure().await;
     load.acknowledged(50).await;
@@ -107,16 +112,16 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     let end = old.status(leader).await.unwrap().last_offset as u64;
     old.nodes[leader].signal("-TERM");
     old.nodes[leader].wait();
-    let to = Objects::create(at("last").to_str().unwrap()).unwrap();
-    let mut source = Source::new(old.nodes[leader].store.clone(), None);
+    let to = BackupRepository::create(at("last").to_str().unwrap()).unwrap();
+    let mut source = BackupSource::new(old.nodes[leader].store.clone(), None);
     let last = source.back_up(&to, now_ms()).await.unwrap();
     assert!(last.log.end >= end, "{last:?} without {end}");
     old.end().await;
 
     // One member gets the later backup, one the earlier one, and one begins empty.
-    let mut new = Cluster::prepare(&at("new"), 3, "SYNC_FLUSH", more).await;
+    let mut new = DLedgerCluster::prepare(&at("new"), 3, "SYNC_FLUSH", more).await;
     for (node, from) in [(0, "first"), (1, "second")] {
-        let from = Objects::open(at(from).to_str().unwrap()).unwrap();
+        let from = BackupRepository::open(at(from).to_str().unwrap()).unwrap();
         let node = &new.nodes[node];
         let wrong = restore(&from, &node.store, None, None).await.unwrap_err();
         assert!(wrong.to_string().contains("dledger group"), "{wrong}");
@@ -164,7 +169,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     let node = &mut new.nodes[again];
     node.kill();
     fs::remove_dir_all(&node.store).unwrap();
-    let from = Objects::open(at("last").to_str().unwrap()).unwrap();
+    let from = BackupRepository::open(at("last").to_str().unwrap()).unwrap();
     restore(&from, &node.store, None, Some(&node.name))
         .await
         .unwrap();

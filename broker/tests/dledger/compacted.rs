@@ -8,8 +8,8 @@ use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, message};
 use crate::common::until;
-use crate::group::Cluster;
-use crate::tables::expire_log;
+use crate::group::DLedgerCluster;
+use crate::metadata::expire_log;
 
 const STATE: &str = "state";
 const LIGHT: &str = "%LMQ%all";
@@ -20,7 +20,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let more =
         "fileReservedTime=1\ncleanResourceInterval=50\nenableLmq=true\nenableMultiDispatch=true\n";
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     cluster.all_sure().await;
     let leader = cluster.taking().await;
     let address = cluster.nodes[leader].address.clone();

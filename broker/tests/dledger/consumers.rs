@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use admin::{Admin, Message};
+use admin::{AdminClient, MessageExt};
 use protocol::body::DelayOffsetSerializeWrapper;
 use protocol::{RemotingCommand, json, request_code};
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, Found, QUEUES, TOPIC, check, message, place};
+use crate::common::load::{CALL_LIMIT, FoundMessages, QUEUES, TOPIC, check, message, place};
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 const GROUP: &str = "readers";
 const RETRIES: &str = "%RETRY%readers";
 
 /// Waits for the message with this offset and returns it.
-async fn arrived(admin: &Admin, address: &str, topic: &str, offset: i64) -> Message {
+async fn arrived(admin: &AdminClient, address: &str, topic: &str, offset: i64) -> MessageExt {
     let mut found = None;
     until("the message is there", async || {
         let pulled = admin.pull(address, topic, 0, offset, 1).await;
@@ -29,7 +29,7 @@ async fn arrived(admin: &Admin, address: &str, topic: &str, offset: i64) -> Mess
     found.unwrap()
 }
 
-impl Cluster {
+impl DLedgerCluster {
     /// Waits until all members know which delayed messages were delivered.
     async fn delays_copied(&self, leader: usize) {
         let table = async |at: usize| {
@@ -54,7 +54,7 @@ impl Cluster {
 async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let more = "messageDelayLevel=1s 1s 1s 1s 1s 1s\nslaveSyncIntervalMs=100\n";
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     cluster.all_sure().await;
     let client = RemotingClient::default();
     let mut leader = cluster.taking().await;
@@ -106,14 +106,14 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
 #[tokio::test(flavor = "multi_thread")]
 async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let load = cluster.load();
     load.acknowledged(50).await;
     let leader = cluster.leader(|_| true).await;
     let from = cluster.nodes[(leader + 1) % 3].address.clone();
-    let admin = Admin::new(RemotingClient::default(), "");
-    let mut found = Found::new();
+    let admin = AdminClient::new(RemotingClient::default(), "");
+    let mut found = FoundMessages::new();
     let mut next: BTreeMap<i32, i64> = (0..QUEUES).map(|queue| (queue, 0)).collect();
     // Reads all messages that are currently there, one after the other.
     let mut read_on = async || {

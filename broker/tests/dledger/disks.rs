@@ -10,7 +10,7 @@ use protocol::body::DLedgerStatus;
 use store::{Disk, RealDisk};
 
 use crate::common::{LIMIT, until};
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
@@ -21,7 +21,7 @@ const LONGEST_GAP: Duration = Duration::from_secs(20);
 const AFTER_OFFERS: Duration = Duration::from_millis(2500);
 
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Ill {
+pub(crate) enum DiskFault {
     #[default]
     Nothing,
     Fails(i32),
@@ -29,38 +29,38 @@ pub(crate) enum Ill {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Ills {
-    pub(crate) write: Ill,
-    pub(crate) sync: Ill,
+pub(crate) struct DiskFaults {
+    pub(crate) write: DiskFault,
+    pub(crate) sync: DiskFault,
 }
 
 /// A disk that the test can make fail and repair.
 #[derive(Default)]
-pub(crate) struct Trouble {
-    ills: Mutex<Ills>,
+pub(crate) struct FaultyDisk {
+    ills: Mutex<DiskFaults>,
     changed: Condvar,
 }
 
-impl Trouble {
-    pub(crate) fn set(&self, ills: Ills) {
+impl FaultyDisk {
+    pub(crate) fn set(&self, ills: DiskFaults) {
         *self.ills.lock().unwrap() = ills;
         self.changed.notify_all();
     }
 
     /// Returns when the operation is allowed, or fails.
-    fn passes(&self, ill: impl Fn(&Ills) -> Ill) -> io::Result<()> {
-        let hangs = |ills: &mut Ills| ill(ills) == Ill::Hangs;
+    fn passes(&self, ill: impl Fn(&DiskFaults) -> DiskFault) -> io::Result<()> {
+        let hangs = |ills: &mut DiskFaults| ill(ills) == DiskFault::Hangs;
         let ills = self.ills.lock().unwrap();
         // The wait has a limit, so that a failed test ends.
         let (ills, _) = self.changed.wait_timeout_while(ills, LIMIT, hangs).unwrap();
         match ill(&ills) {
-            Ill::Fails(error) => Err(io::Error::from_raw_os_error(error)),
+            DiskFault::Fails(error) => Err(io::Error::from_raw_os_error(error)),
             _ => Ok(()),
         }
     }
 }
 
-impl Disk for Trouble {
+impl Disk for FaultyDisk {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         self.passes(|ills| ills.write)?;
         RealDisk.write_at(file, buffers, position)
@@ -73,13 +73,16 @@ impl Disk for Trouble {
 }
 
 /// Starts three members. The first has the disk that can fail, and is leader or follower.
-async fn group(dir: &std::path::Path, leads: bool) -> (Cluster, Arc<Trouble>, Arc<Broker>) {
+async fn group(
+    dir: &std::path::Path,
+    leads: bool,
+) -> (DLedgerCluster, Arc<FaultyDisk>, Arc<Broker>) {
     let preferred = match leads {
         true => "preferredLeaderId=n0\n",
         false => "preferredLeaderId=n1\n",
     };
-    let mut cluster = Cluster::prepare(dir, 3, "SYNC_FLUSH", preferred).await;
-    let disk = Arc::new(Trouble::default());
+    let mut cluster = DLedgerCluster::prepare(dir, 3, "SYNC_FLUSH", preferred).await;
+    let disk = Arc::new(FaultyDisk::default());
     let on = Arc::clone(&disk) as Arc<dyn Disk>;
     cluster.nodes[0].start_here(on).await;
     cluster.nodes[1].start();
@@ -89,7 +92,7 @@ async fn group(dir: &std::path::Path, leads: bool) -> (Cluster, Arc<Trouble>, Ar
 }
 
 /// The disk fails while messages are sent. The others continue, and a restart repairs the member.
-async fn a_disk_fails(leads: bool, ills: Ills) {
+async fn a_disk_fails(leads: bool, ills: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -118,7 +121,7 @@ async fn a_disk_fails(leads: bool, ills: Ills) {
 
 /// The disk accepts nothing for a while. The others must continue within a limited time, and the member must not become
 /// leader meanwhile. Afterwards it takes part again.
-async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: Ills) {
+async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;
     let load = cluster.load();
@@ -151,7 +154,7 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: Ills) {
     let gap = load.longest_gap();
     println!("longest gap between two acknowledgements of a sender: {gap:?}");
     assert!(gap < LONGEST_GAP);
-    disk.set(Ills::default());
+    disk.set(DiskFaults::default());
     load.acknowledged(100).await;
     cluster
         .leader(|s| {
@@ -166,53 +169,53 @@ async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: Ills) {
     cluster.end().await;
 }
 
-pub(crate) fn write(ill: Ill) -> Ills {
-    Ills {
+pub(crate) fn write(ill: DiskFault) -> DiskFaults {
+    DiskFaults {
         write: ill,
-        ..Ills::default()
+        ..DiskFaults::default()
     }
 }
 
-fn sync(ill: Ill) -> Ills {
-    Ills {
+fn sync(ill: DiskFault) -> DiskFaults {
+    DiskFaults {
         sync: ill,
-        ..Ills::default()
+        ..DiskFaults::default()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_that_cannot_sync_its_disk_makes_room_for_another() {
-    a_disk_fails(true, sync(Ill::Fails(EIO))).await;
+    a_disk_fails(true, sync(DiskFault::Fails(EIO))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_that_cannot_write_its_disk_makes_room_for_another() {
-    a_disk_fails(true, write(Ill::Fails(EIO))).await;
+    a_disk_fails(true, write(DiskFault::Fails(EIO))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_that_cannot_sync_its_disk_holds_nobody_up() {
-    a_disk_fails(false, sync(Ill::Fails(EIO))).await;
+    a_disk_fails(false, sync(DiskFault::Fails(EIO))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_that_cannot_write_its_disk_holds_nobody_up() {
-    a_disk_fails(false, write(Ill::Fails(EIO))).await;
+    a_disk_fails(false, write(DiskFault::Fails(EIO))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_whose_disk_is_full_makes_room_for_another_until_there_is_room() {
-    a_disk_takes_nothing_for_a_while(true, write(Ill::Fails(ENOSPC))).await;
+    a_disk_takes_nothing_for_a_while(true, write(DiskFault::Fails(ENOSPC))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_whose_disk_is_full_holds_nobody_up_and_goes_on_when_there_is_room() {
-    a_disk_takes_nothing_for_a_while(false, write(Ill::Fails(ENOSPC))).await;
+    a_disk_takes_nothing_for_a_while(false, write(DiskFault::Fails(ENOSPC))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_whose_writes_hang_makes_room_for_another_until_they_return() {
-    a_disk_takes_nothing_for_a_while(true, write(Ill::Hangs)).await;
+    a_disk_takes_nothing_for_a_while(true, write(DiskFault::Hangs)).await;
 }
 
 /// The group's own thread hangs here, so the member cannot react itself.
@@ -224,7 +227,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
         .leader(|s| s.self_id == "n0" && s.members.iter().all(|m| m.sure))
         .await;
     cluster.known_as_master(0).await;
-    disk.set(write(Ill::Hangs));
+    disk.set(write(DiskFault::Hangs));
     // The thread itself writes this entry, before any other thread could.
     let address = &cluster.nodes[0].address;
     let asked = cluster
@@ -240,7 +243,7 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
     assert!(sick.ready().is_err());
     let load = cluster.load();
     load.acknowledged(100).await;
-    disk.set(Ills::default());
+    disk.set(DiskFaults::default());
     let all = |s: &DLedgerStatus| s.members.len() == 3 && s.members.iter().all(|m| m.sure);
     let leader = cluster.leader(|s| s.self_id == "n0" && all(s)).await;
     cluster.known_as_master(leader).await;
@@ -254,15 +257,15 @@ async fn a_leader_that_hangs_itself_is_no_master_any_more_and_the_others_go_on()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_leader_whose_syncs_hang_makes_room_for_another_until_they_return() {
-    a_disk_takes_nothing_for_a_while(true, sync(Ill::Hangs)).await;
+    a_disk_takes_nothing_for_a_while(true, sync(DiskFault::Hangs)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_whose_writes_hang_holds_nobody_up_and_goes_on_when_they_return() {
-    a_disk_takes_nothing_for_a_while(false, write(Ill::Hangs)).await;
+    a_disk_takes_nothing_for_a_while(false, write(DiskFault::Hangs)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_follower_whose_syncs_hang_holds_nobody_up_and_goes_on_when_they_return() {
-    a_disk_takes_nothing_for_a_while(false, sync(Ill::Hangs)).await;
+    a_disk_takes_nothing_for_a_while(false, sync(DiskFault::Hangs)).await;
 }

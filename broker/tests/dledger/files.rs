@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 /// Keys that must differ, because three members run on one machine. Of a duplicate key the last value counts.
 const OF_THIS_MACHINE: [&str; 9] = [
@@ -22,7 +22,7 @@ const OF_THIS_MACHINE: [&str; 9] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn the_files_of_the_distribution_make_a_group_that_outlives_its_leader() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
     for node in &mut cluster.nodes {
         let file = format!("tests/fixtures/conf/dledger-{}.properties", node.name);
         let file = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use broker::{Broker, BrokerConfig};
 use namesrv::NameServer;
 use protocol::body::{DLedgerState, DLedgerStatus};
@@ -15,13 +15,13 @@ use remoting::client::RemotingClient;
 use store::{Disk, SystemClock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::common::load::{Acknowledged, Load, QUEUES, TOPIC, check, read_all};
+use crate::common::load::{AcknowledgedMessages, LoadGenerator, QUEUES, TOPIC, check, read_all};
 use crate::common::process::{BrokerProcess, free_ports, name_server};
 use crate::common::{LIMIT, until};
 
 pub(crate) const SENDERS: u64 = 4;
 
-pub(crate) struct Node {
+pub(crate) struct TestMember {
     pub(crate) name: String,
     pub(crate) conf: PathBuf,
     pub(crate) store: PathBuf,
@@ -33,7 +33,7 @@ pub(crate) struct Node {
     pub(crate) here: Option<Arc<Broker>>,
 }
 
-impl Node {
+impl TestMember {
     pub(crate) fn start(&mut self) {
         self.process = Some(BrokerProcess::start(&self.conf, self.hosts.as_deref()));
     }
@@ -97,14 +97,14 @@ static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)
 });
 
-pub(crate) struct Cluster {
+pub(crate) struct DLedgerCluster {
     names: NameServer,
-    pub(crate) admin: Admin,
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) admin: AdminClient,
+    pub(crate) nodes: Vec<TestMember>,
     _turn: SemaphorePermit<'static>,
 }
 
-impl Cluster {
+impl DLedgerCluster {
     pub(crate) async fn start(dir: &Path, members: usize, flush: &str, more: &str) -> Self {
         let mut cluster = Self::prepare(dir, members, flush, more).await;
         for node in &mut cluster.nodes {
@@ -139,10 +139,10 @@ impl Cluster {
                 )
                 .unwrap();
                 let address = format!("127.0.0.1:{}", main[k]);
-                Node { name, conf, store, address, hosts: None, process: None, here: None }
+                TestMember { name, conf, store, address, hosts: None, process: None, here: None }
             })
             .collect();
-        let admin = Admin::new(RemotingClient::default(), names.address().to_string());
+        let admin = AdminClient::new(RemotingClient::default(), names.address().to_string());
         Self {
             names,
             admin,
@@ -216,9 +216,9 @@ impl Cluster {
     }
 
     /// Starts senders that use any member that accepts messages.
-    pub(crate) fn load(&self) -> Load {
+    pub(crate) fn load(&self) -> LoadGenerator {
         let addresses: Vec<String> = self.nodes.iter().map(|n| n.address.clone()).collect();
-        Load::start(&addresses, SENDERS)
+        LoadGenerator::start(&addresses, SENDERS)
     }
 
     /// Waits until this member shows all committed messages. A follower learns the commit index with the next
@@ -247,7 +247,7 @@ impl Cluster {
     pub(crate) async fn check(
         &self,
         members: impl IntoIterator<Item = usize>,
-        acknowledged: &Acknowledged,
+        acknowledged: &AcknowledgedMessages,
     ) {
         for at in members {
             self.shows_all(at).await;

@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
 
-use crate::common::load::{CALL_LIMIT, Found, Place, QUEUES, TOPIC, message, place};
+use crate::common::load::{
+    CALL_LIMIT, FoundMessages, QUEUES, QueuePosition, TOPIC, message, place,
+};
 use crate::common::until;
 
 /// Senders that use any member that accepts messages. In addition each member has a sender that uses only this member.
@@ -26,26 +28,26 @@ const LOOK_BACK: i64 = 64;
 const BATCH: i32 = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Acknowledged(Place),
+enum SendOutcome {
+    Acknowledged(QueuePosition),
     /// Refused with the code of a member that does not lead. The message must not be in the log.
     Refused,
     Unknown,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct RecordedSend {
     body: String,
     to: usize,
     /// The member's session when the send began, if the answer came in the same session.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
-    fate: Fate,
+    fate: SendOutcome,
 }
 
 #[derive(Debug)]
-enum Shown {
+enum ReadOutcome {
     /// The end of the queue, as reported by the member.
     End(i64),
     /// The result of a pull from an offset that exists.
@@ -53,18 +55,18 @@ enum Shown {
 }
 
 #[derive(Debug)]
-struct Read {
+struct RecordedRead {
     at: usize,
     life: u64,
     queue: i32,
     began: Instant,
-    shown: Shown,
+    shown: ReadOutcome,
 }
 
 #[derive(Default)]
-struct Recorded {
-    sends: Mutex<Vec<Sent>>,
-    reads: Mutex<Vec<Read>>,
+struct RecordedHistory {
+    sends: Mutex<Vec<RecordedSend>>,
+    reads: Mutex<Vec<RecordedRead>>,
     /// The number of each member's current session.
     lives: Vec<AtomicU64>,
     acknowledged: AtomicU64,
@@ -73,24 +75,24 @@ struct Recorded {
     stop: AtomicBool,
 }
 
-impl Recorded {
+impl RecordedHistory {
     fn life(&self, member: usize) -> u64 {
         self.lives[member].load(Ordering::SeqCst)
     }
 }
 
 /// Senders and readers that run until they are stopped.
-pub(crate) struct History {
-    recorded: Arc<Recorded>,
+pub(crate) struct HistoryRecorder {
+    recorded: Arc<RecordedHistory>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl History {
+impl HistoryRecorder {
     /// Starts readers for each member, and the senders.
     pub(crate) fn begin(members: &[String]) -> Self {
-        let recorded = Arc::new(Recorded {
+        let recorded = Arc::new(RecordedHistory {
             lives: members.iter().map(|_| AtomicU64::new(0)).collect(),
-            ..Recorded::default()
+            ..RecordedHistory::default()
         });
         let mut tasks = Vec::new();
         for (at, member) in members.iter().enumerate() {
@@ -120,14 +122,14 @@ impl History {
     /// Number of sends to this member that began after `since` and were acknowledged.
     pub(crate) fn acknowledged_by(&self, member: usize, since: Instant) -> usize {
         let sends = self.recorded.sends.lock().unwrap();
-        let by = |s: &&Sent| {
-            s.to == member && s.began > since && matches!(s.fate, Fate::Acknowledged(_))
+        let by = |s: &&RecordedSend| {
+            s.to == member && s.began > since && matches!(s.fate, SendOutcome::Acknowledged(_))
         };
         sends.iter().filter(by).count()
     }
 
     /// Stops everything and checks the records against the messages in the log.
-    pub(crate) async fn check(self, read_at_the_end: impl AsyncFnOnce() -> Found) {
+    pub(crate) async fn check(self, read_at_the_end: impl AsyncFnOnce() -> FoundMessages) {
         self.recorded.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await.unwrap();
@@ -136,13 +138,13 @@ impl History {
         let sends = std::mem::take(&mut *self.recorded.sends.lock().unwrap());
         let reads = std::mem::take(&mut *self.recorded.reads.lock().unwrap());
         check_all(&sends, &reads, &found);
-        let of = |fate: fn(&Fate) -> bool| sends.iter().filter(|s| fate(&s.fate)).count();
+        let of = |fate: fn(&SendOutcome) -> bool| sends.iter().filter(|s| fate(&s.fate)).count();
         println!(
             "{} messages: {} acknowledged, {} refused, {} of unknown fate; {} reads",
             found.len(),
-            of(|f| matches!(f, Fate::Acknowledged(_))),
-            of(|f| matches!(f, Fate::Refused)),
-            of(|f| matches!(f, Fate::Unknown)),
+            of(|f| matches!(f, SendOutcome::Acknowledged(_))),
+            of(|f| matches!(f, SendOutcome::Refused)),
+            of(|f| matches!(f, SendOutcome::Unknown)),
             reads.len()
         );
     }
@@ -152,7 +154,7 @@ async fn send_on(
     members: Vec<String>,
     sender: usize,
     only: Option<usize>,
-    recorded: Arc<Recorded>,
+    recorded: Arc<RecordedHistory>,
 ) {
     let client = RemotingClient::default();
     for n in 0.. {
@@ -167,11 +169,13 @@ async fn send_on(
             .await;
         let ended = Instant::now();
         let fate = match &answer {
-            Ok(answer) if answer.code == response_code::SERVICE_NOT_AVAILABLE => Fate::Refused,
-            Ok(answer) => place(answer).map_or(Fate::Unknown, Fate::Acknowledged),
-            Err(_) => Fate::Unknown,
+            Ok(answer) if answer.code == response_code::SERVICE_NOT_AVAILABLE => {
+                SendOutcome::Refused
+            }
+            Ok(answer) => place(answer).map_or(SendOutcome::Unknown, SendOutcome::Acknowledged),
+            Err(_) => SendOutcome::Unknown,
         };
-        recorded.sends.lock().unwrap().push(Sent {
+        recorded.sends.lock().unwrap().push(RecordedSend {
             body,
             to,
             life: (recorded.life(to) == life).then_some(life),
@@ -179,7 +183,7 @@ async fn send_on(
             ended,
             fate,
         });
-        if let Fate::Acknowledged(_) = fate {
+        if let SendOutcome::Acknowledged(_) = fate {
             recorded.acknowledged.fetch_add(1, Ordering::Relaxed);
             continue;
         }
@@ -193,13 +197,13 @@ async fn send_on(
     }
 }
 
-async fn read_on(member: String, at: usize, recorded: Arc<Recorded>) {
-    let admin = Admin::new(RemotingClient::default(), "");
+async fn read_on(member: String, at: usize, recorded: Arc<RecordedHistory>) {
+    let admin = AdminClient::new(RemotingClient::default(), "");
     let record = |life, queue, began, shown| {
         if life != recorded.life(at) {
             return;
         }
-        recorded.reads.lock().unwrap().push(Read {
+        recorded.reads.lock().unwrap().push(RecordedRead {
             at,
             life,
             queue,
@@ -217,7 +221,7 @@ async fn read_on(member: String, at: usize, recorded: Arc<Recorded>) {
         let Ok(end) = admin.max_offset(&member, TOPIC, queue).await else {
             continue;
         };
-        record(life, queue, began, Shown::End(end));
+        record(life, queue, began, ReadOutcome::End(end));
         let from = (end - 1 - n % LOOK_BACK).max(0);
         if from >= end {
             continue;
@@ -227,13 +231,13 @@ async fn read_on(member: String, at: usize, recorded: Arc<Recorded>) {
             let shown = messages
                 .into_iter()
                 .map(|m| (m.queue_offset, String::from_utf8(m.body).unwrap()));
-            record(life, queue, began, Shown::From(from, shown.collect()));
+            record(life, queue, began, ReadOutcome::From(from, shown.collect()));
         }
     }
 }
 
-fn check_all(sends: &[Sent], reads: &[Read], found: &Found) {
-    let mut of_body: BTreeMap<&str, Place> = BTreeMap::new();
+fn check_all(sends: &[RecordedSend], reads: &[RecordedRead], found: &FoundMessages) {
+    let mut of_body: BTreeMap<&str, QueuePosition> = BTreeMap::new();
     for (place, body) in found {
         let before = of_body.insert(body, *place);
         assert_eq!(
@@ -248,29 +252,33 @@ fn check_all(sends: &[Sent], reads: &[Read], found: &Found) {
 }
 
 /// Checks that acknowledged messages are at their places, and that refused messages are not in the log.
-fn check_places(sends: &[Sent], found: &Found, of_body: &BTreeMap<&str, Place>) {
+fn check_places(
+    sends: &[RecordedSend],
+    found: &FoundMessages,
+    of_body: &BTreeMap<&str, QueuePosition>,
+) {
     let mut taken = BTreeSet::new();
     for send in sends {
         match send.fate {
-            Fate::Acknowledged(place) => {
+            SendOutcome::Acknowledged(place) => {
                 assert!(taken.insert(place), "two were told {place:?}");
                 assert_eq!(found.get(&place), Some(&send.body), "{place:?}");
             }
-            Fate::Refused => assert_eq!(of_body.get(&*send.body), None, "{send:?}"),
-            Fate::Unknown => {}
+            SendOutcome::Refused => assert_eq!(of_body.get(&*send.body), None, "{send:?}"),
+            SendOutcome::Unknown => {}
         }
     }
 }
 
 /// Checks that a message that was sent after an acknowledgement lies behind the acknowledged one.
-fn check_order(sends: &[Sent], of_body: &BTreeMap<&str, Place>) {
-    let mut placed: Vec<(Place, &Sent)> = sends
+fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) {
+    let mut placed: Vec<(QueuePosition, &RecordedSend)> = sends
         .iter()
         .filter_map(|s| Some((*of_body.get(&*s.body)?, s)))
         .collect();
     placed.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
     // Goes backwards through the queue and keeps the earliest acknowledgement among the messages behind.
-    let mut first: Option<(i32, &Sent)> = None;
+    let mut first: Option<(i32, &RecordedSend)> = None;
     for ((queue, offset), send) in placed {
         if first.is_some_and(|(of, _)| of != queue) {
             first = None;
@@ -281,7 +289,7 @@ fn check_order(sends: &[Sent], of_body: &BTreeMap<&str, Place>) {
                 "{send:?} came to lie at {offset} of queue {queue}, before {behind:?}"
             );
         }
-        if matches!(send.fate, Fate::Acknowledged(_))
+        if matches!(send.fate, SendOutcome::Acknowledged(_))
             && first.is_none_or(|(_, behind)| send.ended < behind.ended)
         {
             first = Some((queue, send));
@@ -291,18 +299,18 @@ fn check_order(sends: &[Sent], of_body: &BTreeMap<&str, Place>) {
 
 /// Checks that every message that was ever shown is there at the end, and that no member showed fewer messages than
 /// before.
-fn check_shown(reads: &[Read], found: &Found) {
+fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
     let mut ends: BTreeMap<(usize, u64, i32), i64> = BTreeMap::new();
     for read in reads {
         match &read.shown {
-            Shown::End(end) => {
+            ReadOutcome::End(end) => {
                 let who = (read.at, read.life, read.queue);
                 let before = ends.insert(who, *end).unwrap_or(0);
                 assert!(before <= *end, "it showed {before} before: {read:?}");
                 let last = found.contains_key(&(read.queue, end - 1));
                 assert!(*end == 0 || last, "{read:?}");
             }
-            Shown::From(from, messages) => {
+            ReadOutcome::From(from, messages) => {
                 assert!(messages.contains_key(from), "{read:?}");
                 for (offset, body) in messages {
                     assert_eq!(found.get(&(read.queue, *offset)), Some(body), "{read:?}");
@@ -313,11 +321,11 @@ fn check_shown(reads: &[Read], found: &Found) {
 }
 
 /// Checks that a member shows each message that it acknowledged.
-fn check_visible(sends: &[Sent], reads: &[Read]) {
+fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
     // For each member, session and queue: times of acknowledgements, and the highest acknowledged offset at that time.
     let mut acknowledged: BTreeMap<(usize, u64, i32), Vec<(Instant, i64)>> = BTreeMap::new();
     for send in sends {
-        if let (Fate::Acknowledged((queue, offset)), Some(life)) = (send.fate, send.life) {
+        if let (SendOutcome::Acknowledged((queue, offset)), Some(life)) = (send.fate, send.life) {
             let of = acknowledged.entry((send.to, life, queue)).or_default();
             of.push((send.ended, offset));
         }
@@ -331,7 +339,7 @@ fn check_visible(sends: &[Sent], reads: &[Read]) {
         }
     }
     for read in reads {
-        let Shown::End(end) = read.shown else {
+        let ReadOutcome::End(end) = read.shown else {
             continue;
         };
         let Some(of) = acknowledged.get(&(read.at, read.life, read.queue)) else {
@@ -351,27 +359,27 @@ fn check_visible(sends: &[Sent], reads: &[Read]) {
 mod tests {
     use super::*;
 
-    struct Story {
+    struct HistoryFixture {
         began: Instant,
-        found: Found,
-        sends: Vec<Sent>,
-        reads: Vec<Read>,
+        found: FoundMessages,
+        sends: Vec<RecordedSend>,
+        reads: Vec<RecordedRead>,
     }
 
-    impl Story {
+    impl HistoryFixture {
         /// A valid history: member 0 acknowledged `a`, then `b`, and showed both.
         fn good() -> Self {
             let mut story = Self {
                 began: Instant::now(),
-                found: Found::from([((0, 0), "a".into()), ((0, 1), "b".into())]),
+                found: FoundMessages::from([((0, 0), "a".into()), ((0, 1), "b".into())]),
                 sends: Vec::new(),
                 reads: Vec::new(),
             };
-            story.sent("a", 0, 1, Fate::Acknowledged((0, 0)));
-            story.sent("b", 2, 3, Fate::Acknowledged((0, 1)));
-            story.read(4, Shown::End(2));
+            story.sent("a", 0, 1, SendOutcome::Acknowledged((0, 0)));
+            story.sent("b", 2, 3, SendOutcome::Acknowledged((0, 1)));
+            story.read(4, ReadOutcome::End(2));
             let both = [(0, "a".into()), (1, "b".into())];
-            story.read(5, Shown::From(0, BTreeMap::from(both)));
+            story.read(5, ReadOutcome::From(0, BTreeMap::from(both)));
             story
         }
 
@@ -379,8 +387,8 @@ mod tests {
             self.began + Duration::from_millis(ms)
         }
 
-        fn sent(&mut self, body: &str, began: u64, ended: u64, fate: Fate) {
-            self.sends.push(Sent {
+        fn sent(&mut self, body: &str, began: u64, ended: u64, fate: SendOutcome) {
+            self.sends.push(RecordedSend {
                 body: body.into(),
                 to: 0,
                 life: Some(0),
@@ -390,8 +398,8 @@ mod tests {
             });
         }
 
-        fn read(&mut self, began: u64, shown: Shown) {
-            self.reads.push(Read {
+        fn read(&mut self, began: u64, shown: ReadOutcome) {
+            self.reads.push(RecordedRead {
                 at: 0,
                 life: 0,
                 queue: 0,
@@ -407,39 +415,41 @@ mod tests {
 
     #[test]
     fn a_history_that_fits_one_log_is_told_from_one_that_does_not() {
-        assert!(Story::good().fits());
-        type Happens = fn(&mut Story);
-        let bad: [(&str, Happens); 9] = [
+        assert!(HistoryFixture::good().fits());
+        type HistoryMutation = fn(&mut HistoryFixture);
+        let bad: [(&str, HistoryMutation); 9] = [
             ("lost", |s| drop(s.found.remove(&(0, 1)))),
             ("changed", |s| drop(s.found.insert((0, 1), "c".into()))),
             ("twice", |s| drop(s.found.insert((0, 2), "a".into()))),
             ("two in one place", |s| {
-                s.sent("c", 4, 5, Fate::Acknowledged((0, 1)));
+                s.sent("c", 4, 5, SendOutcome::Acknowledged((0, 1)));
             }),
-            ("refused and there", |s| s.sends[0].fate = Fate::Refused),
+            ("refused and there", |s| {
+                s.sends[0].fate = SendOutcome::Refused
+            }),
             ("out of order", |s| {
-                s.sends[0].fate = Fate::Acknowledged((0, 1));
-                s.sends[1].fate = Fate::Acknowledged((0, 0));
-                s.found = Found::from([((0, 0), "b".into()), ((0, 1), "a".into())]);
+                s.sends[0].fate = SendOutcome::Acknowledged((0, 1));
+                s.sends[1].fate = SendOutcome::Acknowledged((0, 0));
+                s.found = FoundMessages::from([((0, 0), "b".into()), ((0, 1), "a".into())]);
                 s.reads.clear();
             }),
-            ("shown and gone", |s| s.read(6, Shown::End(3))),
-            ("shown no more", |s| s.read(6, Shown::End(1))),
+            ("shown and gone", |s| s.read(6, ReadOutcome::End(3))),
+            ("shown no more", |s| s.read(6, ReadOutcome::End(1))),
             ("acknowledged and not shown", |s| {
                 s.reads.clear();
-                s.read(4, Shown::End(1));
+                s.read(4, ReadOutcome::End(1));
             }),
         ];
         for (what, happens) in bad {
-            let mut story = Story::good();
+            let mut story = HistoryFixture::good();
             happens(&mut story);
             assert!(!story.fits(), "{what}");
         }
         // If the outcome is unknown, the message may be in the log or not, and readers need not have seen it yet.
-        let mut story = Story::good();
-        story.sends[1].fate = Fate::Unknown;
+        let mut story = HistoryFixture::good();
+        story.sends[1].fate = SendOutcome::Unknown;
         story.reads.clear();
-        story.read(4, Shown::End(1));
+        story.read(4, ReadOutcome::End(1));
         assert!(story.fits());
     }
 }

@@ -6,11 +6,11 @@ use std::time::Instant;
 use protocol::body::{DLedgerState, DLedgerStatus};
 
 use crate::common::LIMIT;
-use crate::group::{Cluster, SENDERS};
+use crate::group::{DLedgerCluster, SENDERS};
 
 async fn leaders_die(flush: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, flush, "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, flush, "").await;
     cluster.all_sure().await;
     let load = cluster.load();
     for _ in 0..3 {
@@ -49,7 +49,7 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed_without_synced_dis
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_everybody() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_level().await;
     let load = cluster.load();
     load.acknowledged(200).await;
@@ -80,7 +80,7 @@ async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_ever
 async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_empty_volume_fills_again()
  {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.leader(|_| true).await;
     let load = cluster.load();
     load.acknowledged(200).await;
@@ -123,7 +123,8 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preferred_leader_takes_the_leadership_back() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "preferredLeaderId=n1\n").await;
+    let mut cluster =
+        DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "preferredLeaderId=n1\n").await;
     let load = cluster.load();
     cluster.leader(|s| s.self_id == "n1").await;
     load.acknowledged(50).await;

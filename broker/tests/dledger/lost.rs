@@ -5,7 +5,7 @@ use std::fs;
 use store::SlotFile;
 
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 /// Position of the boot id in a member's state file.
 const BOOT_ID: usize = 8;
@@ -13,7 +13,7 @@ const BOOT_ID: usize = 8;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_sync_flush() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     let load = cluster.load();
     cluster.all_sure().await;
     load.acknowledged(100).await;

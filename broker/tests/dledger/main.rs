@@ -18,14 +18,14 @@ mod history;
 mod leaders;
 mod lost;
 mod members;
-mod names;
+mod old_namesrv;
 // This needs all addresses of 127.0.0.0/8.
+mod full_disk;
+mod metadata;
 #[cfg(target_os = "linux")]
 mod partitions;
 mod pops;
-mod room;
 mod settings;
 mod stopped;
-mod tables;
 mod timers;
 mod transactions;

@@ -5,13 +5,13 @@ use std::fs;
 use protocol::body::DLedgerStatus;
 
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     let dir = tempfile::tempdir().unwrap();
     // The fourth member has files like the other three, but does not belong to the group yet.
-    let mut cluster = Cluster::prepare(dir.path(), 4, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::prepare(dir.path(), 4, "ASYNC_FLUSH", "").await;
     let text = fs::read_to_string(&cluster.nodes[0].conf).unwrap();
     let peers = text
         .lines()

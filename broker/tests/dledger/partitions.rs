@@ -9,15 +9,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fault_proxy::{Direction, Faults, Proxy};
+use fault_proxy::{Direction, FaultProxy, NetworkFaults};
 use protocol::body::DLedgerState;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, message, read_all};
-use crate::common::{Draw, number, until};
-use crate::group::Cluster;
-use crate::history::History;
+use crate::common::{Rng, number, until};
+use crate::group::DLedgerCluster;
+use crate::history::HistoryRecorder;
 
 const MEMBERS: usize = 3;
 /// Elections that a busy machine may cause in a test without faults. A member that disturbs the others would cause
@@ -32,12 +32,12 @@ const STEPS_DOWN_WITHIN: Duration = Duration::from_secs(15);
 const WRITABLE_WITHIN: Duration = Duration::from_secs(20);
 
 /// The proxies, by sender and receiver.
-struct Network(BTreeMap<(usize, usize), Proxy>);
+struct ProxyNetwork(BTreeMap<(usize, usize), FaultProxy>);
 
-impl Network {
+impl ProxyNetwork {
     /// Puts proxies between the members of a group that is not running yet. Each member gets a hosts file with the
     /// proxies' addresses.
-    async fn between(dir: &Path, cluster: &mut Cluster) -> Self {
+    async fn between(dir: &Path, cluster: &mut DLedgerCluster) -> Self {
         let text = fs::read_to_string(&cluster.nodes[0].conf).unwrap();
         let peers = text
             .lines()
@@ -59,7 +59,7 @@ impl Network {
                 let member = SocketAddr::from((ip, *port));
                 if to != from {
                     ip = Ipv4Addr::new(127, 0, 10 + from as u8, 1 + to as u8);
-                    let way = Proxy::start_at(SocketAddr::from((ip, *port)), member);
+                    let way = FaultProxy::start_at(SocketAddr::from((ip, *port)), member);
                     ways.insert((from, to), way.await.unwrap());
                 }
                 hosts.push_str(&format!("{ip} member{to}\n"));
@@ -74,7 +74,7 @@ impl Network {
         Self(ways)
     }
 
-    fn set(&self, from: usize, to: usize, faults: Faults) {
+    fn set(&self, from: usize, to: usize, faults: NetworkFaults) {
         self.0[&(from, to)].set(Direction::ToServer, faults);
     }
 
@@ -102,25 +102,25 @@ impl Network {
     }
 }
 
-struct Group {
-    cluster: Cluster,
-    network: Network,
-    history: History,
+struct PartitionFixture {
+    cluster: DLedgerCluster,
+    network: ProxyNetwork,
+    history: HistoryRecorder,
     _folder: tempfile::TempDir,
 }
 
-impl Group {
+impl PartitionFixture {
     /// Starts a group in which all members are in sync, with running senders.
     async fn start(flush: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let mut cluster = Cluster::prepare(folder.path(), MEMBERS, flush, "").await;
-        let network = Network::between(folder.path(), &mut cluster).await;
+        let mut cluster = DLedgerCluster::prepare(folder.path(), MEMBERS, flush, "").await;
+        let network = ProxyNetwork::between(folder.path(), &mut cluster).await;
         for node in &mut cluster.nodes {
             node.start();
         }
         cluster.all_sure().await;
         let members: Vec<String> = cluster.nodes.iter().map(|n| n.address.clone()).collect();
-        let history = History::begin(&members);
+        let history = HistoryRecorder::begin(&members);
         history.acknowledged(100).await;
         Self {
             cluster,
@@ -245,7 +245,7 @@ fn log(folder: &Path, end: u64) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_leads() {
-    let group = Group::start("SYNC_FLUSH").await;
+    let group = PartitionFixture::start("SYNC_FLUSH").await;
     let old = group.leader().await;
     group.network.isolate(old);
     group.another_than(old).await;
@@ -267,7 +267,7 @@ async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_lea
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another() {
-    let group = Group::start("ASYNC_FLUSH").await;
+    let group = PartitionFixture::start("ASYNC_FLUSH").await;
     for deaf in [true, false] {
         let old = group.leader().await;
         for other in (0..MEMBERS).filter(|other| *other != old) {
@@ -287,7 +287,7 @@ async fn a_leader_that_hears_nobody_or_whom_nobody_hears_makes_room_for_another(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
-    let group = Group::start("ASYNC_FLUSH").await;
+    let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let before = group.term().await;
     for kind in 0..5 {
         let leader = group.leader().await;
@@ -321,22 +321,22 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     const MESSAGES: u64 = 500;
     /// Least size of one message in bytes.
     const MESSAGE: u64 = 200;
-    let group = Group::start("ASYNC_FLUSH").await;
+    let group = PartitionFixture::start("ASYNC_FLUSH").await;
     let leader = group.leader().await;
     let slow = (leader + 1) % MEMBERS;
     let way = &group.network.0[&(leader, slow)];
-    let passed = way.passed(Direction::ToServer);
+    let passed = way.forwarded_bytes(Direction::ToServer);
     group.network.set(
         leader,
         slow,
-        Faults {
+        NetworkFaults {
             delay: Duration::from_millis(50),
             bytes_per_second: BYTES_PER_SECOND,
-            ..Faults::default()
+            ..NetworkFaults::default()
         },
     );
     group.history.acknowledged(MESSAGES).await;
-    let passed = way.passed(Direction::ToServer) - passed;
+    let passed = way.forwarded_bytes(Direction::ToServer) - passed;
     assert!(
         passed < MESSAGES * MESSAGE,
         "{passed} bytes went over the slow link"
@@ -345,9 +345,9 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     group.whole().await;
     for (n, (from, to)) in group.network.0.keys().enumerate() {
         let tear_after = Some(30_000 + 10_000 * n as u64);
-        let faults = Faults {
+        let faults = NetworkFaults {
             tear_after,
-            ..Faults::default()
+            ..NetworkFaults::default()
         };
         group.network.set(*from, *to, faults);
     }
@@ -366,8 +366,9 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
     let seed = number("ROCKETCLUSTER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let seconds = number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(5);
     println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Draw::new(seed);
-    let mut group = Group::start(["SYNC_FLUSH", "ASYNC_FLUSH"][draw.below(2) as usize]).await;
+    let mut draw = Rng::new(seed);
+    let mut group =
+        PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][draw.below(2) as usize]).await;
     let (mut dead, mut stopped) = (None, None);
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
@@ -387,25 +388,25 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
             4 => network.set(
                 one,
                 other,
-                Faults {
+                NetworkFaults {
                     delay: Duration::from_millis(draw.below(400)),
-                    ..Faults::default()
+                    ..NetworkFaults::default()
                 },
             ),
             5 => network.set(
                 one,
                 other,
-                Faults {
+                NetworkFaults {
                     bytes_per_second: 2_000 + draw.below(50_000),
-                    ..Faults::default()
+                    ..NetworkFaults::default()
                 },
             ),
             6 => network.set(
                 one,
                 other,
-                Faults {
+                NetworkFaults {
                     tear_after: Some(1 + draw.below(50_000)),
-                    ..Faults::default()
+                    ..NetworkFaults::default()
                 },
             ),
             7 => network.0[&(one, other)].drop_connections(),

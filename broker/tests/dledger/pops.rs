@@ -8,7 +8,7 @@ use remoting::client::RemotingClient;
 use crate::common::load::{CALL_LIMIT, TOPIC, message, place};
 use crate::common::until;
 use crate::filling_disk::FillingDisk;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 const GROUP: &str = "poppers";
 
@@ -39,7 +39,7 @@ fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_knows_what_consumers_have() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let old = cluster.taking().await;
     let client = RemotingClient::default();
@@ -101,7 +101,7 @@ async fn a_new_leader_knows_what_consumers_have() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
     let disk = Arc::new(FillingDisk::default());
     let mut brokers = Vec::new();
     for node in &mut cluster.nodes {

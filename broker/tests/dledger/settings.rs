@@ -7,7 +7,7 @@ use std::sync::Arc;
 use store::RealDisk;
 
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 /// Sets a key in a member's property file.
 fn set(conf: &Path, key: &str, value: &str) {
@@ -23,7 +23,7 @@ fn set(conf: &Path, key: &str, value: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "SYNC_FLUSH", "").await;
     set(&cluster.nodes[1].conf, "flushDiskType", "ASYNC_FLUSH");
     for node in &mut cluster.nodes {
         node.start();

@@ -5,13 +5,13 @@ use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, message, place, read_all};
 use crate::common::{LIMIT, until};
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 /// Sends that wait in the sockets of the paused leader.
 const WAITING: usize = 4;
 
 /// Waits until one of these members itself reports that it leads.
-async fn led_by_one_of(cluster: &Cluster, members: &[usize]) -> usize {
+async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
     let mut leader = None;
     until("one of the others leads", async || {
         for &at in members {
@@ -29,7 +29,7 @@ async fn led_by_one_of(cluster: &Cluster, members: &[usize]) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_it() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
+    let cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let load = cluster.load();
     load.acknowledged(100).await;
@@ -82,7 +82,7 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
     let dir = tempfile::tempdir().unwrap();
     // Longer than a new leader waits before it transfers the leadership to the preferred member.
     let more = "preferredLeaderId=n0\nshutdownDrainMs=3000\n";
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     let load = cluster.load();
     cluster
         .leader(|s| s.self_id == "n0" && s.members.iter().all(|m| m.recently_active && m.sure))

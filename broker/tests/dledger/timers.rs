@@ -7,14 +7,14 @@ use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 const MESSAGES: usize = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_delivers_what_the_old_one_has_not() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", "").await;
     cluster.all_sure().await;
     let old = cluster.taking().await;
     let client = RemotingClient::default();

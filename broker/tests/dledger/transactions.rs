@@ -10,7 +10,7 @@ use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
 use crate::common::until;
-use crate::group::Cluster;
+use crate::group::DLedgerCluster;
 
 const COMMIT: &str = "8";
 
@@ -36,7 +36,7 @@ fn commit(queue_offset: &str, position: &str) -> RemotingCommand {
 async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let more = "transactionCheckInterval=100\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
-    let mut cluster = Cluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
+    let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     cluster.all_sure().await;
     let old = cluster.taking().await;
     let client = RemotingClient::default();

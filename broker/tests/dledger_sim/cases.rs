@@ -1,23 +1,23 @@
 //! Known faults of Raft libraries, and our own guarantees, each as a named test.
 
-use broker_raft::entry::{Change, EntryLog, Standing};
-use broker_raft::member::{Refused, Role};
+use broker_raft::entry::{EntryLog, MembershipChange, RecoveryState};
+use broker_raft::member::{RaftRequestError, RaftRole};
 
-use crate::world::{Plan, World};
+use crate::world::{SimConfig, Simulation};
 
-pub(crate) fn group(voters: u64, sync: bool) -> (World, u64) {
-    group_of(Plan::quiet(voters, sync))
+pub(crate) fn group(voters: u64, sync: bool) -> (Simulation, u64) {
+    group_of(SimConfig::quiet(voters, sync))
 }
 
-fn group_of(plan: Plan) -> (World, u64) {
-    let mut world = World::new(plan, false);
-    let leads = |w: &World| w.leader().is_some() && w.all_sound() && w.acknowledged.len() > 10;
+fn group_of(plan: SimConfig) -> (Simulation, u64) {
+    let mut world = Simulation::new(plan, false);
+    let leads = |w: &Simulation| w.leader().is_some() && w.all_sound() && w.acknowledged.len() > 10;
     assert!(world.until(10_000, leads), "no leader");
     let leader = world.leader().unwrap();
     (world, leader)
 }
 
-pub(crate) fn others(world: &World, leader: u64) -> Vec<u64> {
+pub(crate) fn others(world: &Simulation, leader: u64) -> Vec<u64> {
     world
         .nodes
         .keys()
@@ -39,10 +39,10 @@ fn a_new_group_elects_a_leader_and_takes_records() {
 #[test]
 fn two_survivors_never_tie_for_ever() {
     for seed in 0..40 {
-        let mut plan = Plan::quiet(3, true);
+        let mut plan = SimConfig::quiet(3, true);
         plan.seed = seed;
         plan.max_delay = 60;
-        let mut world = World::new(plan, false);
+        let mut world = Simulation::new(plan, false);
         assert!(world.until(20_000, |w| w.leader().is_some()));
         world.for_ms(2_000);
         let leader = world.leader().unwrap();
@@ -63,9 +63,9 @@ fn an_unflushed_tail_does_not_count_as_flushed() {
     }
     let before = world.acknowledged.len();
     assert!(world.send_to(leader));
-    world.on(leader, |m| m.pump());
+    world.on(leader, |m| m.propose_pending());
     world.for_ms(400);
-    let has = |w: &World, id: u64| w.nodes[&id].disk.borrow().adopted;
+    let has = |w: &Simulation, id: u64| w.nodes[&id].disk.borrow().adopted;
     for id in others(&world, leader) {
         assert_eq!(has(&world, id), has(&world, leader), "the record came");
     }
@@ -81,7 +81,7 @@ fn the_leader_is_not_needed_among_those_whose_disk_has_a_record() {
     world.stall_disk(leader, 3_000);
     let before = world.acknowledged.len();
     assert!(world.send_to(leader));
-    world.on(leader, |m| m.pump());
+    world.on(leader, |m| m.propose_pending());
     assert!(world.until(1_000, |w| w.acknowledged.len() == before + 1));
     let disk = world.nodes[&leader].disk.borrow();
     assert!(disk.flushed < disk.adopted);
@@ -99,14 +99,14 @@ fn a_leader_that_was_cut_off_is_not_followed_and_what_it_took_is_cut() {
     for _ in 0..5 {
         assert!(world.send_to(old));
     }
-    world.on(old, |m| m.pump());
-    let other = move |w: &World| w.leader().is_some_and(|now| now != old);
+    world.on(old, |m| m.propose_pending());
+    let other = move |w: &Simulation| w.leader().is_some_and(|now| now != old);
     assert!(world.until(5_000, other));
     assert_eq!(world.acknowledged.len(), before);
     world.reconnect();
     world.heal();
     let status = world.member(old).status();
-    assert_eq!(status.role.role, Role::Following);
+    assert_eq!(status.role.role, RaftRole::Following);
 }
 
 /// raft-rs keeps entries in `unstable` until they are written (tikv issue 19593: 20 GB). Our member returns each one at
@@ -121,7 +121,7 @@ fn a_disk_that_stalls_leaves_nothing_in_the_librarys_memory() {
     let mut taken = 0;
     while world.send_to(leader) {
         taken += 1;
-        world.on(leader, |m| m.pump());
+        world.on(leader, |m| m.propose_pending());
         assert_eq!(world.member(leader).unstable(), 0);
     }
     assert!(
@@ -139,7 +139,7 @@ fn an_election_does_not_read_the_log_again() {
     world.resting = true;
     world.for_ms(500);
     world.kill(leader);
-    let looked = |w: &World, id: u64| w.nodes[&id].disk.borrow().looked.get();
+    let looked = |w: &Simulation, id: u64| w.nodes[&id].disk.borrow().looked.get();
     let survivors = others(&world, leader);
     let before: Vec<u64> = survivors.iter().map(|&id| looked(&world, id)).collect();
     assert!(world.until(5_000, |w| w.leader().is_some()));
@@ -168,7 +168,7 @@ fn a_stopped_leaders_late_writes_are_refused() {
     world.for_ms(8_000);
     assert_eq!(world.acknowledged.len(), before);
     let role = world.member(old).status().role.role;
-    assert_eq!(role, Role::Following);
+    assert_eq!(role, RaftRole::Following);
     assert!(!world.send_to(old), "its gate is closed");
     world.heal();
 }
@@ -193,11 +193,14 @@ fn an_empty_volume_rejoins_and_its_word_counts_only_once_it_has_caught_up() {
     world.reconnect();
     world.for_ms(5_000);
     assert_eq!(world.leader(), None, "one of two has nothing");
-    assert_eq!(world.member(lost).hard_state().standing, Standing::Blank);
+    assert_eq!(
+        world.member(lost).hard_state().standing,
+        RecoveryState::Empty
+    );
     world.start(leader);
     assert!(world.until(10_000, move |w| {
         let member = w.nodes[&lost].member.as_ref().unwrap();
-        member.hard_state().standing == Standing::Sound
+        member.hard_state().standing == RecoveryState::Recovered
     }));
     assert_eq!(
         world.nodes[&lost].disk.borrow().base.index,
@@ -234,7 +237,10 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     world.power_cut(lost);
     world.nodes[&lost].disk.borrow_mut().crash(3);
     world.start(lost);
-    assert_eq!(world.member(lost).hard_state().standing, Standing::Behind);
+    assert_eq!(
+        world.member(lost).hard_state().standing,
+        RecoveryState::LostTail
+    );
     // The leader's process also stops for a while. If the third member were elected now, messages would be lost.
     world.kill(leader);
     world.reconnect();
@@ -242,7 +248,10 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     assert_eq!(world.leader(), None);
     world.start(leader);
     world.heal();
-    assert_eq!(world.member(lost).hard_state().standing, Standing::Sound);
+    assert_eq!(
+        world.member(lost).hard_state().standing,
+        RecoveryState::Recovered
+    );
 }
 
 #[test]
@@ -293,31 +302,31 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
     let (mut world, leader) = group(3, true);
     world.fill_segments(leader, 4);
     world.compact(leader);
-    let whole = |w: &World, voters: usize| {
+    let whole = |w: &Simulation, voters: usize| {
         w.leader().is_some_and(|l| {
             let status = w.nodes[&l].member.as_ref().unwrap().status();
             status.conf.voters.len() == voters && status.conf.learners.is_empty()
         })
     };
     for id in [4, 5] {
-        let add = Change::AddLearner {
+        let add = MembershipChange::AddLearner {
             id,
             address: format!("n{id}:1"),
         };
         assert!(world.member(leader).propose(add.clone()).unwrap().is_ok());
         assert_eq!(
             world.member(leader).propose(add).unwrap(),
-            Err(Refused::Busy)
+            Err(RaftRequestError::Busy)
         );
-        world.on(leader, |m| m.pump());
+        world.on(leader, |m| m.propose_pending());
         world.start(id);
-        let promoted = |w: &mut World| {
+        let promoted = |w: &mut Simulation| {
             let done = w
                 .member(leader)
-                .propose(Change::Promote { id })
+                .propose(MembershipChange::Promote { id })
                 .unwrap()
                 .is_ok();
-            w.on(leader, |m| m.pump());
+            w.on(leader, |m| m.propose_pending());
             done
         };
         // The request is refused while the member is copying and may not vote.
@@ -339,10 +348,10 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             world.for_ms(50);
             let done = world
                 .member(leader)
-                .propose(Change::Remove { id })
+                .propose(MembershipChange::Remove { id })
                 .unwrap()
                 .is_ok();
-            world.on(leader, |m| m.pump());
+            world.on(leader, |m| m.propose_pending());
             done
         }));
         world.for_ms(500);
@@ -353,9 +362,9 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
     assert_eq!(
         world
             .member(leader)
-            .propose(Change::Remove { id: leader })
+            .propose(MembershipChange::Remove { id: leader })
             .unwrap(),
-        Err(Refused::Member(leader))
+        Err(RaftRequestError::Member(leader))
     );
 }
 
@@ -369,11 +378,11 @@ fn a_removal_that_would_leave_no_quorum_is_refused_with_its_numbers() {
     world.for_ms(5_000);
     let refused = world
         .member(leader)
-        .propose(Change::Remove { id: alive })
+        .propose(MembershipChange::Remove { id: alive })
         .unwrap();
     assert_eq!(
         refused,
-        Err(Refused::Quorum {
+        Err(RaftRequestError::Quorum {
             active: 1,
             voters: 2
         })
@@ -389,7 +398,7 @@ fn a_planned_hand_over_leaves_no_record_in_doubt() {
     let begin = world.now;
     assert_eq!(world.member(leader).transfer(to), Ok(()));
     assert!(!world.send_to(leader));
-    world.on(leader, |m| m.pump());
+    world.on(leader, |m| m.propose_pending());
     assert!(world.until(1_000, move |w| w.leader() == Some(to)));
     assert!(world.now - begin <= 200, "took {} ms", world.now - begin);
     assert_eq!(world.count.doubtful, doubtful);
@@ -406,7 +415,7 @@ fn a_hand_over_to_who_does_not_answer_is_given_up() {
         world.member(leader).transfer(to).is_ok()
     }));
     world.isolate(to);
-    world.on(leader, |m| m.pump());
+    world.on(leader, |m| m.propose_pending());
     let before = world.acknowledged.len();
     assert!(world.until(3_000, |w| w.acknowledged.len() > before + 3));
     assert_eq!(world.leader(), Some(leader));
@@ -414,9 +423,9 @@ fn a_hand_over_to_who_does_not_answer_is_given_up() {
 
 #[test]
 fn the_preferred_member_takes_the_leadership_back_when_it_has_caught_up() {
-    let mut plan = Plan::quiet(3, true);
+    let mut plan = SimConfig::quiet(3, true);
     plan.preferred = Some(2);
-    let mut world = World::new(plan, false);
+    let mut world = Simulation::new(plan, false);
     assert!(world.until(5_000, |w| w.leader() == Some(2) && w.all_sound()));
     world.kill(2);
     assert!(world.until(5_000, |w| w.leader().is_some()));
@@ -430,16 +439,16 @@ fn the_preferred_member_takes_the_leadership_back_when_it_has_caught_up() {
 /// elected.
 #[test]
 fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
-    let mut plan = Plan::quiet(3, true);
+    let mut plan = SimConfig::quiet(3, true);
     plan.preferred = Some(1);
-    let mut world = World::new(plan, false);
+    let mut world = Simulation::new(plan, false);
     assert!(world.until(30_000, |w| w.leader() == Some(1) && w.all_sound()));
     // It stores messages that no other member has; the others elect one of themselves.
     world.isolate(1);
     for _ in 0..40 {
         world.send_to(1);
     }
-    world.on(1, |m| m.pump());
+    world.on(1, |m| m.propose_pending());
     assert!(world.until(5_000, |w| w.leader().is_some_and(|l| l != 1)));
     world.resting = true;
     let newer = world.leader().unwrap();
@@ -458,7 +467,7 @@ fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
 fn who_loses_the_leaders_connection_asks_for_an_election_at_once() {
     const GROUPS: u64 = 20;
     let took = |seed| {
-        let mut plan = Plan::quiet(3, true);
+        let mut plan = SimConfig::quiet(3, true);
         plan.seed = seed;
         let (mut world, leader) = group_of(plan);
         world.resting = true;
@@ -494,9 +503,9 @@ fn where_to_begin_is_told_again_when_it_was_lost() {
 /// messages, although it was leader.
 #[test]
 fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_listened_to() {
-    let mut plan = Plan::quiet(3, true);
+    let mut plan = SimConfig::quiet(3, true);
     plan.preferred = Some(1);
-    let mut world = World::new(plan, false);
+    let mut world = Simulation::new(plan, false);
     world.now = 1_000_000;
     assert!(world.until(10_000, |w| w.leader() == Some(1) && w.all_sound()));
     world.kill(1);

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use crate::tables::OnDisk;
-use broker_raft::entry::{Base, Descriptor, EntryLog, HardState, Kind, StateFile};
+use crate::metadata::PersistedMetadata;
+use broker_raft::entry::{
+    EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
+};
 
 /// Segment size of the simulated log. It is small, so that there are many segments and compaction has something to
 /// delete.
@@ -15,10 +17,10 @@ const HEADER: usize = 25;
 
 /// The disk and the page cache of one machine.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
-    pub(crate) base: Base,
+pub(crate) struct SimDisk {
+    pub(crate) base: RaftLogBase,
     /// Frames from `base.index + 1` on, including those that are not entries yet.
-    pub(crate) frames: Vec<(Descriptor, Vec<u8>)>,
+    pub(crate) frames: Vec<(EntryDescriptor, Vec<u8>)>,
     /// Index of the last entry that the member knows.
     pub(crate) adopted: u64,
     /// Position up to which this log was compared with those of the others.
@@ -28,7 +30,7 @@ pub(crate) struct Disk {
     pub(crate) flushed: u64,
     pub(crate) state: Option<Vec<u8>>,
     /// The tables as they were last saved.
-    pub(crate) tables: Option<OnDisk>,
+    pub(crate) tables: Option<PersistedMetadata>,
     /// With SYNC_FLUSH only flushed entries count.
     pub(crate) sync: bool,
     /// The disk is full, so nothing is accepted and nothing written.
@@ -41,7 +43,7 @@ pub(crate) struct Disk {
     pub(crate) chains: BTreeMap<u64, u64>,
 }
 
-impl Disk {
+impl SimDisk {
     pub(crate) fn appended(&self) -> u64 {
         self.base.index + self.frames.len() as u64
     }
@@ -56,7 +58,7 @@ impl Disk {
         if len + 8 <= rest { end } else { end + rest }
     }
 
-    pub(crate) fn push(&mut self, d: Descriptor, frame: Vec<u8>) {
+    pub(crate) fn push(&mut self, d: EntryDescriptor, frame: Vec<u8>) {
         assert_eq!(d.index, self.appended() + 1, "a hole in the log");
         assert_eq!(
             d.position,
@@ -102,7 +104,7 @@ impl Disk {
         }
     }
 
-    pub(crate) fn frame(&self, index: u64) -> Option<&(Descriptor, Vec<u8>)> {
+    pub(crate) fn frame(&self, index: u64) -> Option<&(EntryDescriptor, Vec<u8>)> {
         let at = index.checked_sub(self.base.index + 1)?;
         self.frames.get(at as usize)
     }
@@ -124,7 +126,7 @@ impl Disk {
         let drop = (first.index - 1 - self.base.index) as usize;
         let term = self.frames[drop - 1].0.term;
         self.frames.drain(..drop);
-        self.base = Base {
+        self.base = RaftLogBase {
             index: first.index - 1,
             term,
             position: first.position,
@@ -133,7 +135,13 @@ impl Disk {
     }
 }
 
-pub(crate) fn frame(index: u64, term: u64, position: u64, kind: Kind, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(
+    index: u64,
+    term: u64,
+    position: u64,
+    kind: RaftEntryKind,
+    payload: &[u8],
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER + payload.len());
     out.extend_from_slice(&index.to_be_bytes());
     out.extend_from_slice(&term.to_be_bytes());
@@ -158,7 +166,7 @@ pub(crate) fn record(frame: &[u8]) -> u64 {
 }
 
 #[derive(Clone)]
-pub(crate) struct SimLog(pub(crate) Rc<RefCell<Disk>>);
+pub(crate) struct SimLog(pub(crate) Rc<RefCell<SimDisk>>);
 
 impl SimLog {
     fn working(&self) -> io::Result<()> {
@@ -170,7 +178,7 @@ impl SimLog {
 }
 
 impl EntryLog for SimLog {
-    fn base(&self) -> Base {
+    fn base(&self) -> RaftLogBase {
         self.0.borrow().base
     }
 
@@ -188,7 +196,7 @@ impl EntryLog for SimLog {
             .map(|(d, _)| d.term)
     }
 
-    fn entry(&self, index: u64) -> Option<Descriptor> {
+    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
         let disk = self.0.borrow();
         disk.looked.set(disk.looked.get() + 1);
         disk.frame(index)
@@ -196,7 +204,7 @@ impl EntryLog for SimLog {
             .map(|(d, _)| *d)
     }
 
-    fn read(&self, entry: &Descriptor, out: &mut Vec<u8>) -> io::Result<()> {
+    fn read(&self, entry: &EntryDescriptor, out: &mut Vec<u8>) -> io::Result<()> {
         let disk = self.0.borrow();
         let (d, frame) = disk.frame(entry.index).ok_or(io::ErrorKind::NotFound)?;
         assert_eq!(d, entry);
@@ -204,13 +212,13 @@ impl EntryLog for SimLog {
         Ok(())
     }
 
-    fn payload(&self, entry: &Descriptor) -> io::Result<Vec<u8>> {
+    fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
         self.read(entry, &mut out)?;
         Ok(payload(&out).to_vec())
     }
 
-    fn verify(&self, e: &Descriptor, bytes: &[u8]) -> bool {
+    fn verify(&self, e: &EntryDescriptor, bytes: &[u8]) -> bool {
         bytes.len() == e.len as usize
             && bytes.len() >= HEADER
             && bytes == frame(e.index, e.term, e.position, e.kind, payload(bytes))
@@ -220,7 +228,7 @@ impl EntryLog for SimLog {
         !self.0.borrow().full
     }
 
-    fn append(&mut self, entry: &Descriptor, frame: &[u8]) -> io::Result<()> {
+    fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         assert_eq!(
@@ -238,9 +246,9 @@ impl EntryLog for SimLog {
         &mut self,
         index: u64,
         term: u64,
-        kind: Kind,
+        kind: RaftEntryKind,
         payload: &[u8],
-    ) -> io::Result<Descriptor> {
+    ) -> io::Result<EntryDescriptor> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         assert_eq!(
@@ -250,7 +258,7 @@ impl EntryLog for SimLog {
         );
         let len = frame_len(payload);
         let position = disk.place(len.into());
-        let d = Descriptor {
+        let d = EntryDescriptor {
             index,
             term,
             position,
@@ -262,7 +270,7 @@ impl EntryLog for SimLog {
         Ok(d)
     }
 
-    fn adopt(&mut self, entry: &Descriptor) -> io::Result<()> {
+    fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()> {
         let mut disk = self.0.borrow_mut();
         assert_eq!(entry.index, disk.adopted + 1);
         assert_eq!(disk.frame(entry.index).map(|(d, _)| d), Some(entry));
@@ -278,7 +286,7 @@ impl EntryLog for SimLog {
         Ok(())
     }
 
-    fn reset(&mut self, base: Base) -> io::Result<()> {
+    fn reset(&mut self, base: RaftLogBase) -> io::Result<()> {
         self.working()?;
         let mut disk = self.0.borrow_mut();
         disk.frames.clear();
@@ -302,9 +310,9 @@ impl EntryLog for SimLog {
     }
 }
 
-pub(crate) struct SimFile(pub(crate) Rc<RefCell<Disk>>);
+pub(crate) struct SimStateFile(pub(crate) Rc<RefCell<SimDisk>>);
 
-impl StateFile for SimFile {
+impl HardStateStore for SimStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
         let mut disk = self.0.borrow_mut();
         if disk.broken {

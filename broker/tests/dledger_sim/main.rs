@@ -6,9 +6,9 @@
 
 mod cases;
 mod disk;
-mod fitness;
+mod eligibility;
 mod measure;
-mod tables;
+mod metadata;
 mod votes;
 mod world;
 
@@ -16,7 +16,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use world::{Plan, World};
+use world::{SimConfig, Simulation};
 
 /// Number of random histories in a normal run.
 const SEEDS: u64 = 1000;
@@ -32,14 +32,14 @@ fn number(name: &str) -> Option<u64> {
 #[test]
 fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
     if let Some(seed) = number("DLEDGER_SIM_SEED") {
-        World::new(Plan::of(seed), true).run();
+        Simulation::new(SimConfig::of(seed), true).run();
         return;
     }
     let seeds = number("DLEDGER_SIM_SEEDS").unwrap_or(SEEDS);
     let from = number("DLEDGER_SIM_FROM").unwrap_or(0);
     let next = AtomicU64::new(from);
     let failed = Mutex::new(Vec::new());
-    let told = Mutex::new(world::Told::default());
+    let told = Mutex::new(world::SimStats::default());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(2, |n| n.get()) {
             scope.spawn(|| {
@@ -48,7 +48,7 @@ fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
                     if seed >= from + seeds || !failed.lock().unwrap().is_empty() {
                         break;
                     }
-                    let run = || World::new(Plan::of(seed), false).run();
+                    let run = || Simulation::new(SimConfig::of(seed), false).run();
                     match std::panic::catch_unwind(AssertUnwindSafe(run)) {
                         Ok(of_this) => told.lock().unwrap().add(&of_this),
                         Err(_) => failed.lock().unwrap().push(seed),

@@ -1,11 +1,13 @@
-//! Measures the CPU time of `Member` alone, without sockets, disks and messages.
+//! Measures the CPU time of `RaftMember` alone, without sockets, disks and messages.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker_raft::entry::{Base, Conf, Descriptor, EntryLog, HardState, Kind, StateFile};
-use broker_raft::gate::Gate;
-use broker_raft::member::{Member, Role, Settings};
+use broker_raft::entry::{
+    EntryDescriptor, EntryLog, HardState, HardStateStore, Membership, RaftEntryKind, RaftLogBase,
+};
+use broker_raft::gate::ProposalGate;
+use broker_raft::member::{RaftMember, RaftRole, RaftSettings};
 use rustix::time::{ClockId, clock_gettime};
 
 const FRAME: u32 = 1200;
@@ -13,17 +15,17 @@ const SECONDS: f64 = 2.0;
 
 /// A log of descriptors in memory, which are persisted at once.
 #[derive(Default)]
-pub(crate) struct Descriptors(Vec<Descriptor>);
+pub(crate) struct InMemoryLog(Vec<EntryDescriptor>);
 
-impl Descriptors {
+impl InMemoryLog {
     fn end(&self) -> u64 {
-        self.0.last().map_or(0, Descriptor::end)
+        self.0.last().map_or(0, EntryDescriptor::end)
     }
 }
 
-impl EntryLog for Descriptors {
-    fn base(&self) -> Base {
-        Base::default()
+impl EntryLog for InMemoryLog {
+    fn base(&self) -> RaftLogBase {
+        RaftLogBase::default()
     }
 
     fn last_index(&self) -> u64 {
@@ -37,19 +39,19 @@ impl EntryLog for Descriptors {
         }
     }
 
-    fn entry(&self, index: u64) -> Option<Descriptor> {
+    fn entry(&self, index: u64) -> Option<EntryDescriptor> {
         self.0.get(index.checked_sub(1)? as usize).copied()
     }
 
-    fn read(&self, _: &Descriptor, _: &mut Vec<u8>) -> std::io::Result<()> {
+    fn read(&self, _: &EntryDescriptor, _: &mut Vec<u8>) -> std::io::Result<()> {
         Ok(())
     }
 
-    fn payload(&self, _: &Descriptor) -> std::io::Result<Vec<u8>> {
+    fn payload(&self, _: &EntryDescriptor) -> std::io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
 
-    fn verify(&self, _: &Descriptor, _: &[u8]) -> bool {
+    fn verify(&self, _: &EntryDescriptor, _: &[u8]) -> bool {
         true
     }
 
@@ -57,7 +59,7 @@ impl EntryLog for Descriptors {
         true
     }
 
-    fn append(&mut self, entry: &Descriptor, _: &[u8]) -> std::io::Result<()> {
+    fn append(&mut self, entry: &EntryDescriptor, _: &[u8]) -> std::io::Result<()> {
         self.0.push(*entry);
         Ok(())
     }
@@ -66,10 +68,10 @@ impl EntryLog for Descriptors {
         &mut self,
         index: u64,
         term: u64,
-        kind: Kind,
+        kind: RaftEntryKind,
         payload: &[u8],
-    ) -> std::io::Result<Descriptor> {
-        let d = Descriptor {
+    ) -> std::io::Result<EntryDescriptor> {
+        let d = EntryDescriptor {
             index,
             term,
             position: self.end(),
@@ -80,7 +82,7 @@ impl EntryLog for Descriptors {
         Ok(d)
     }
 
-    fn adopt(&mut self, entry: &Descriptor) -> std::io::Result<()> {
+    fn adopt(&mut self, entry: &EntryDescriptor) -> std::io::Result<()> {
         self.0.push(*entry);
         Ok(())
     }
@@ -90,7 +92,7 @@ impl EntryLog for Descriptors {
         Ok(())
     }
 
-    fn reset(&mut self, _: Base) -> std::io::Result<()> {
+    fn reset(&mut self, _: RaftLogBase) -> std::io::Result<()> {
         self.0.clear();
         Ok(())
     }
@@ -106,9 +108,9 @@ fn cpu() -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-pub(crate) struct Nowhere;
+pub(crate) struct NullStateStore;
 
-impl StateFile for Nowhere {
+impl HardStateStore for NullStateStore {
     fn save(&mut self, _: &HardState) -> std::io::Result<()> {
         Ok(())
     }
@@ -118,11 +120,13 @@ impl StateFile for Nowhere {
 #[ignore = "a measurement: cargo test --release -p broker --test dledger_sim -- --ignored --nocapture core"]
 fn what_the_core_costs_an_entry() {
     for batch in [1, 4, 16, 64, 256] {
-        let conf = Conf::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
-        let gates: Vec<Arc<Gate>> = (0..3).map(|_| Arc::new(Gate::new(u64::MAX / 2))).collect();
-        let mut members: Vec<Member<Descriptors, Nowhere>> = (1..=3)
+        let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
+        let gates: Vec<Arc<ProposalGate>> = (0..3)
+            .map(|_| Arc::new(ProposalGate::new(u64::MAX / 2)))
+            .collect();
+        let mut members: Vec<RaftMember<InMemoryLog, NullStateStore>> = (1..=3)
             .map(|id| {
-                let settings = Settings {
+                let settings = RaftSettings {
                     id,
                     conf: conf.clone(),
                     preferred: None,
@@ -132,14 +136,15 @@ fn what_the_core_costs_an_entry() {
                     seed: 7,
                 };
                 let gate = Arc::clone(&gates[id as usize - 1]);
-                Member::new(settings, None, Descriptors::default(), Nowhere, gate).unwrap()
+                RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate)
+                    .unwrap()
             })
             .collect();
         // Only the leader's calls are measured, not those of the followers.
         let mut lead = Duration::ZERO;
         let mut messages = 0_u64;
         let frames = vec![0; 64 * 1024 * 1024];
-        let deliver = |members: &mut Vec<Member<Descriptors, Nowhere>>,
+        let deliver = |members: &mut Vec<RaftMember<InMemoryLog, NullStateStore>>,
                        lead: &mut Duration,
                        messages: &mut u64| {
             loop {
@@ -151,7 +156,7 @@ fn what_the_core_costs_an_entry() {
                         let to = m.to as usize - 1;
                         let len = m.frames_len() as usize;
                         let begin = cpu();
-                        let leads = members[to].role().role == Role::Leading;
+                        let leads = members[to].role().role == RaftRole::Leading;
                         members[to].step(m, &frames[..len]).unwrap();
                         if leads {
                             *lead += cpu() - begin;
@@ -168,7 +173,10 @@ fn what_the_core_costs_an_entry() {
                 m.tick().unwrap();
             }
             deliver(&mut members, &mut lead, &mut messages);
-            if let Some(at) = members.iter().position(|m| m.role().role == Role::Leading) {
+            if let Some(at) = members
+                .iter()
+                .position(|m| m.role().role == RaftRole::Leading)
+            {
                 break at;
             }
         };
@@ -178,10 +186,12 @@ fn what_the_core_costs_an_entry() {
         while begin.elapsed().as_secs_f64() < SECONDS {
             let own = cpu();
             for _ in 0..batch {
-                gates[leader].stamp(Kind::Records, position, FRAME).unwrap();
+                gates[leader]
+                    .stamp(RaftEntryKind::Records, position, FRAME)
+                    .unwrap();
                 position += u64::from(FRAME);
             }
-            members[leader].pump().unwrap();
+            members[leader].propose_pending().unwrap();
             lead += cpu() - own;
             entries += batch;
             deliver(&mut members, &mut lead, &mut messages);

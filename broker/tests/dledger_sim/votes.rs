@@ -4,36 +4,36 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_raft::entry::{Conf, Standing};
-use broker_raft::gate::Gate;
-use broker_raft::member::{ELECTION_TICKS, Member, Role, Settings};
-use broker_raft::message::{PeerMessage, Type};
+use broker_raft::entry::{Membership, RecoveryState};
+use broker_raft::gate::ProposalGate;
+use broker_raft::member::{ELECTION_TICKS, RaftMember, RaftRole, RaftSettings};
+use broker_raft::message::{PeerMessage, PeerMessageType};
 
-use crate::measure::{Descriptors, Nowhere};
+use crate::measure::{InMemoryLog, NullStateStore};
 
-type One = Member<Descriptors, Nowhere>;
+type InMemoryMember = RaftMember<InMemoryLog, NullStateStore>;
 
-struct Group {
-    members: Vec<One>,
+struct InMemoryRaftGroup {
+    members: Vec<InMemoryMember>,
     /// Messages in flight.
     messages: VecDeque<PeerMessage>,
 }
 
-fn member(id: u64, of: u64, life: u64) -> One {
-    let settings = Settings {
+fn member(id: u64, of: u64, life: u64) -> InMemoryMember {
+    let settings = RaftSettings {
         id,
-        conf: Conf::of_voters((1..=of).map(|id| (id, format!("n{id}:1")))),
+        conf: Membership::of_voters((1..=of).map(|id| (id, format!("n{id}:1")))),
         preferred: None,
         unclean: false,
         tables: 0,
         now_ms: life,
         seed: 11,
     };
-    let gate = Arc::new(Gate::new(u64::MAX / 2));
-    Member::new(settings, None, Descriptors::default(), Nowhere, gate).unwrap()
+    let gate = Arc::new(ProposalGate::new(u64::MAX / 2));
+    RaftMember::new(settings, None, InMemoryLog::default(), NullStateStore, gate).unwrap()
 }
 
-impl Group {
+impl InMemoryRaftGroup {
     fn new(of: u64) -> Self {
         Self {
             members: (1..=of).map(|id| member(id, of, 1)).collect(),
@@ -41,7 +41,7 @@ impl Group {
         }
     }
 
-    fn at(&mut self, id: u64) -> &mut One {
+    fn at(&mut self, id: u64) -> &mut InMemoryMember {
         &mut self.members[id as usize - 1]
     }
 
@@ -81,8 +81,8 @@ impl Group {
                 self.tick(id, 1);
             }
             self.deliver(|_| true);
-            let sound = |m: &One| m.hard_state().standing == Standing::Sound;
-            let leads = |m: &One| m.role().role == Role::Leading;
+            let sound = |m: &InMemoryMember| m.hard_state().standing == RecoveryState::Recovered;
+            let leads = |m: &InMemoryMember| m.role().role == RaftRole::Leading;
             if self.members.iter().all(sound)
                 && let Some(leader) = self.members.iter().position(leads)
             {
@@ -94,7 +94,7 @@ impl Group {
 
     fn elected(&mut self, id: u64) -> Option<u64> {
         let role = self.at(id).role();
-        matches!(role.role, Role::Elected | Role::Leading).then_some(role.term)
+        matches!(role.role, RaftRole::Elected | RaftRole::Leading).then_some(role.term)
     }
 }
 
@@ -102,7 +102,7 @@ impl Group {
 /// in the candidate's term, that term could have two leaders.
 #[test]
 fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
-    let mut group = Group::new(5);
+    let mut group = InMemoryRaftGroup::new(5);
     let leader = group.settle();
     let term = group.at(leader).role().term;
     let rest: Vec<u64> = (1..=5).filter(|&id| id != leader).collect();
@@ -118,13 +118,16 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     group.tick(early, 2 * ELECTION_TICKS - 1);
     let among = |m: &PeerMessage, ids: &[u64]| ids.contains(&m.from) && ids.contains(&m.to);
     group.deliver(|m| {
-        let pre = matches!(m.kind, Type::PreVote | Type::PreVoteResponse);
+        let pre = matches!(
+            m.kind,
+            PeerMessageType::PreVote | PeerMessageType::PreVoteResponse
+        );
         pre && among(m, &[early, forgetful, x])
     });
     let question = group
         .messages
         .iter()
-        .find(|m| m.kind == Type::Vote && m.to == x)
+        .find(|m| m.kind == PeerMessageType::Vote && m.to == x)
         .cloned()
         .expect("a candidate asks for votes");
     assert_eq!(question.term, term + 1);
@@ -142,7 +145,10 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
         group.messages.clear();
     }
     assert_eq!(group.at(leader).role().term, term);
-    assert_eq!(group.at(forgetful).hard_state().standing, Standing::Sound);
+    assert_eq!(
+        group.at(forgetful).hard_state().standing,
+        RecoveryState::Recovered
+    );
 
     // The leader has failed. The old request for a vote arrives, and another candidate sends one, too.
     group.tick(x, ELECTION_TICKS);
@@ -165,19 +171,20 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
 /// An old request for a vote may be older than a vote that the member has forgotten.
 #[test]
 fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
-    let mut group = Group::new(3);
+    let mut group = InMemoryRaftGroup::new(3);
     let leader = group.settle();
     let asked = leader % 3 + 1;
     group.messages.clear();
     *group.at(asked) = member(asked, 3, 2);
-    let mut question = PeerMessage::new(Type::Vote, leader, asked);
+    let mut question = PeerMessage::new(PeerMessageType::Vote, leader, asked);
     (question.term, question.index, question.log_term) = (9, 50, 8);
     question.session = 1;
     for (life, granted) in [(0, false), (1, false), (2, true)] {
         question.to_session = life;
         group.step(question.clone());
         let answer = group.messages.pop_back();
-        let given = answer.is_some_and(|m| m.kind == Type::VoteResponse && !m.reject && m.unsure);
+        let given = answer
+            .is_some_and(|m| m.kind == PeerMessageType::VoteResponse && !m.reject && m.unsure);
         assert_eq!(given, granted, "asked in life {life}");
     }
 }

@@ -7,15 +7,19 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use broker_raft::entry::{Change, Conf, Descriptor, EntryLog, HardState, Kind, Standing};
-use broker_raft::gate::Gate;
+use broker_raft::entry::{
+    EntryDescriptor, EntryLog, HardState, Membership, MembershipChange, RaftEntryKind,
+    RecoveryState,
+};
+use broker_raft::gate::ProposalGate;
 use broker_raft::member::{
-    APPEND_BYTES, ELECTION_TICKS, Member, Output, Role, RoleNow, Settings, TICK_MS, Watermark,
+    APPEND_BYTES, CommitWatermark, ELECTION_TICKS, RaftMember, RaftOutput, RaftRole, RaftRoleState,
+    RaftSettings, TICK_MS,
 };
 use broker_raft::message::PeerMessage;
 
-use crate::disk::{self, Disk, SEGMENT, SimFile, SimLog};
-use crate::tables::{Agreed, Known};
+use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
+use crate::metadata::{CommittedChanges, InMemoryMetadata};
 
 /// Environment variable with another seed for the named tests.
 const CASES: &str = "DLEDGER_SIM_CASES";
@@ -26,12 +30,12 @@ const MAX_EVENTS: u64 = 200_000;
 /// Within this time (ms) after the last fault the group must work again.
 const HEALED_WITHIN: u64 = 60_000;
 
-pub(crate) type SimMember = Member<SimLog, SimFile>;
+pub(crate) type SimMember = RaftMember<SimLog, SimStateFile>;
 
 /// A random generator (SplitMix64). The seed determines the whole run.
-pub(crate) struct Random(pub(crate) u64);
+pub(crate) struct SimRng(pub(crate) u64);
 
-impl Random {
+impl SimRng {
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -56,7 +60,7 @@ impl Random {
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct SimConfig {
     pub(crate) seed: u64,
     pub(crate) voters: u64,
     /// Whether each member uses SYNC_FLUSH.
@@ -75,7 +79,7 @@ pub(crate) struct Plan {
     pub(crate) length: u64,
 }
 
-impl Plan {
+impl SimConfig {
     pub(crate) fn quiet(voters: u64, sync: bool) -> Self {
         Self {
             seed: crate::number(CASES).unwrap_or(1),
@@ -95,7 +99,7 @@ impl Plan {
     }
 
     pub(crate) fn of(seed: u64) -> Self {
-        let mut r = Random(seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
+        let mut r = SimRng(seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
         let voters = [3, 3, 3, 3, 3, 3, 5, 5, 1][r.below(9) as usize];
         let flush = r.below(3);
         Self {
@@ -124,7 +128,7 @@ impl Plan {
 
 /// Counts what happened in a run, to make sure that enough did.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct SimStats {
     pub(crate) events: u64,
     pub(crate) acknowledged: u64,
     pub(crate) doubtful: u64,
@@ -151,7 +155,7 @@ pub(crate) struct Told {
     pub(crate) renewed: u64,
 }
 
-impl Told {
+impl SimStats {
     fn fields(&mut self) -> [&mut u64; 23] {
         [
             &mut self.events,
@@ -196,7 +200,7 @@ impl Told {
 /// A message in flight. It is acknowledged when its frame is committed by the leader to which it was appended, in the
 /// same term.
 #[derive(Clone, Copy)]
-struct Sent {
+struct InFlightSend {
     id: u64,
     index: u64,
     end: u64,
@@ -204,10 +208,10 @@ struct Sent {
     after: u64,
 }
 
-pub(crate) struct Node {
-    pub(crate) disk: Rc<RefCell<Disk>>,
+pub(crate) struct SimNode {
+    pub(crate) disk: Rc<RefCell<SimDisk>>,
     pub(crate) member: Option<SimMember>,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<ProposalGate>,
     pub(crate) life: u64,
     /// The process is paused until then (SIGSTOP).
     paused_until: u64,
@@ -216,17 +220,17 @@ pub(crate) struct Node {
     crowded: bool,
     /// Entries that the member acknowledged in its last session may be lost.
     unclean: bool,
-    waiting: Vec<Sent>,
+    waiting: Vec<InFlightSend>,
     checked: u64,
-    pub(crate) told: Watermark,
-    pub(crate) role: Option<RoleNow>,
-    pub(crate) conf: Conf,
-    pub(crate) known: Known,
+    pub(crate) told: CommitWatermark,
+    pub(crate) role: Option<RaftRoleState>,
+    pub(crate) conf: Membership,
+    pub(crate) known: InMemoryMetadata,
     writing: bool,
 }
 
 #[derive(Debug)]
-enum Event {
+enum SimEvent {
     Tick(u64, u64),
     Deliver(Vec<u8>, Vec<u8>),
     Write(u64, u64),
@@ -243,17 +247,17 @@ enum Event {
     Room(u64),
 }
 
-pub(crate) struct World {
-    pub(crate) plan: Plan,
-    pub(crate) random: Random,
+pub(crate) struct Simulation {
+    pub(crate) plan: SimConfig,
+    pub(crate) random: SimRng,
     /// Random numbers for decisions that must not change the rest of the run.
-    aside: Random,
+    aside: SimRng,
     pub(crate) now: u64,
     /// The clocks of members that start are late by this much.
     pub(crate) late: u64,
     seq: u64,
-    events: BTreeMap<(u64, u64), Event>,
-    pub(crate) nodes: BTreeMap<u64, Node>,
+    events: BTreeMap<(u64, u64), SimEvent>,
+    pub(crate) nodes: BTreeMap<u64, SimNode>,
     blocked: BTreeSet<(u64, u64)>,
     /// Messages that are always lost, in addition to random losses.
     pub(crate) swallowed: Box<dyn Fn(&PeerMessage) -> bool>,
@@ -266,20 +270,20 @@ pub(crate) struct World {
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// Ids of the sends that are committed.
     taken: BTreeSet<u64>,
-    pub(crate) agreed: Agreed,
+    pub(crate) agreed: CommittedChanges,
     next_id: u64,
     loud: bool,
     healed: bool,
     /// No client sends.
     pub(crate) resting: bool,
-    pub(crate) count: Told,
+    pub(crate) count: SimStats,
 }
 
-impl World {
-    pub(crate) fn new(plan: Plan, loud: bool) -> Self {
+impl Simulation {
+    pub(crate) fn new(plan: SimConfig, loud: bool) -> Self {
         let mut world = Self {
-            random: Random(plan.seed),
-            aside: Random(!plan.seed),
+            random: SimRng(plan.seed),
+            aside: SimRng(!plan.seed),
             now: 10_000,
             late: 0,
             seq: 0,
@@ -292,31 +296,31 @@ impl World {
             matching: BTreeMap::new(),
             leaders: BTreeMap::new(),
             taken: BTreeSet::new(),
-            agreed: Agreed::default(),
+            agreed: CommittedChanges::default(),
             next_id: 0,
             loud: loud || crate::number(CASES).is_some(),
             healed: false,
             resting: false,
-            count: Told::default(),
+            count: SimStats::default(),
             plan,
         };
         world.say(|w| format!("{:?}", w.plan));
         for id in 1..=world.plan.voters {
             world.start(id);
         }
-        world.at(1, Event::Send);
-        world.at(1, Event::Read);
+        world.at(1, SimEvent::Send);
+        world.at(1, SimEvent::Read);
         if world.plan.fault_every > 0 {
-            world.at(1000, Event::Fault);
+            world.at(1000, SimEvent::Fault);
         }
         if world.plan.change_every > 0 {
-            world.at(1, Event::Tables);
+            world.at(1, SimEvent::Tables);
         }
         if world.plan.membership {
-            world.at(1500, Event::Membership);
+            world.at(1500, SimEvent::Membership);
         }
         if world.plan.compaction {
-            world.at(800, Event::Compact);
+            world.at(800, SimEvent::Compact);
         }
         world
     }
@@ -327,20 +331,20 @@ impl World {
         }
     }
 
-    fn at(&mut self, after: u64, event: Event) {
+    fn at(&mut self, after: u64, event: SimEvent) {
         self.seq += 1;
         self.events.insert((self.now + after, self.seq), event);
     }
 
     /// The members according to the property file: the last known group, and the member itself. The tool that changes a
     /// group also updates these files, because a member with an empty volume knows nothing else.
-    fn configured(&self, id: u64) -> Conf {
+    fn configured(&self, id: u64) -> Membership {
         let mut ids: BTreeSet<u64> = match self.newest_conf() {
             Some(conf) => conf.voters.into_iter().chain(conf.learners).collect(),
             None => (1..=self.plan.voters).collect(),
         };
         ids.insert(id);
-        Conf::of_voters(ids.into_iter().map(|i| (i, format!("n{i}:1"))))
+        Membership::of_voters(ids.into_iter().map(|i| (i, format!("n{i}:1"))))
     }
 
     /// Starts a member with the current content of its disk.
@@ -350,10 +354,10 @@ impl World {
         // The clocks of machines differ, and after a restart a clock may show an earlier time.
         let late = self.late + self.aside.below(5) * self.aside.below(1000);
         let now_ms = self.now.saturating_sub(late);
-        let node = self.nodes.entry(id).or_insert_with(|| Node {
+        let node = self.nodes.entry(id).or_insert_with(|| SimNode {
             disk: Rc::default(),
             member: None,
-            gate: Arc::new(Gate::new(MAX_UNCOMMITTED)),
+            gate: Arc::new(ProposalGate::new(MAX_UNCOMMITTED)),
             life: 0,
             paused_until: 0,
             stalled_until: 0,
@@ -361,18 +365,18 @@ impl World {
             unclean: false,
             waiting: Vec::new(),
             checked: 0,
-            told: Watermark::default(),
+            told: CommitWatermark::default(),
             role: None,
-            conf: Conf::default(),
-            known: Known::default(),
+            conf: Membership::default(),
+            known: InMemoryMetadata::default(),
             writing: false,
         });
         assert!(node.member.is_none());
         node.disk.borrow_mut().start(sync);
         node.life += 1;
-        node.gate = Arc::new(Gate::new(MAX_UNCOMMITTED));
+        node.gate = Arc::new(ProposalGate::new(MAX_UNCOMMITTED));
         node.checked = 0;
-        node.told = Watermark::default();
+        node.told = CommitWatermark::default();
         node.waiting.clear();
         node.role = None;
         node.writing = false;
@@ -380,7 +384,7 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("just made");
         let saved = node.disk.borrow().state.clone();
         let saved = saved.map(|bytes| HardState::decode(&bytes).expect("a whole state file"));
-        let settings = Settings {
+        let settings = RaftSettings {
             id,
             conf: configured,
             preferred: self.plan.preferred,
@@ -389,11 +393,11 @@ impl World {
             now_ms,
             seed: self.plan.seed ^ node.life << 32,
         };
-        let member = Member::new(
+        let member = RaftMember::new(
             settings,
             saved,
             SimLog(Rc::clone(&node.disk)),
-            SimFile(Rc::clone(&node.disk)),
+            SimStateFile(Rc::clone(&node.disk)),
             Arc::clone(&node.gate),
         )
         .expect("a member starts on what a crash left");
@@ -402,12 +406,12 @@ impl World {
         node.member = Some(member);
         self.say(|_| format!("n{id} starts, {standing:?}"));
         let first = self.random.below(TICK_MS);
-        self.at(first, Event::Tick(id, life));
+        self.at(first, SimEvent::Tick(id, life));
         self.settle(id);
     }
 
     /// Ends the process. `keep` decides how much of the log is left.
-    fn stop(&mut self, id: u64, keep: impl FnOnce(&mut Random, &Disk) -> u64) {
+    fn stop(&mut self, id: u64, keep: impl FnOnce(&mut SimRng, &SimDisk) -> u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -463,7 +467,7 @@ impl World {
         self.count.emptied += 1;
         self.stop(id, |_, disk| disk.base.index);
         if let Some(node) = self.nodes.get_mut(&id) {
-            *node.disk.borrow_mut() = Disk::default();
+            *node.disk.borrow_mut() = SimDisk::default();
             node.unclean = false;
         }
     }
@@ -504,7 +508,7 @@ impl World {
 
     pub(crate) fn leader(&self) -> Option<u64> {
         let leading =
-            |n: &Node| n.member.is_some() && n.role.is_some_and(|r| r.role == Role::Leading);
+            |n: &SimNode| n.member.is_some() && n.role.is_some_and(|r| r.role == RaftRole::Leading);
         self.nodes
             .iter()
             .filter(|(_, n)| leading(n))
@@ -514,13 +518,13 @@ impl World {
 
     /// Whether all members may vote and acknowledge. Only then may a group lose a member.
     pub(crate) fn all_sound(&self) -> bool {
-        let sound = |m: &SimMember| m.hard_state().standing == Standing::Sound;
+        let sound = |m: &SimMember| m.hard_state().standing == RecoveryState::Recovered;
         self.nodes
             .values()
             .all(|n| n.member.as_ref().is_some_and(sound))
     }
 
-    pub(crate) fn node(&mut self, id: u64) -> &mut Node {
+    pub(crate) fn node(&mut self, id: u64) -> &mut SimNode {
         self.nodes.get_mut(&id).expect("a known member")
     }
 
@@ -548,7 +552,7 @@ impl World {
         self.until(ms, |_| false);
     }
 
-    pub(crate) fn run(mut self) -> Told {
+    pub(crate) fn run(mut self) -> SimStats {
         self.for_ms(self.plan.length);
         self.heal();
         self.count
@@ -621,7 +625,7 @@ impl World {
         self.newest_conf().is_none_or(|conf| conf.contains(id))
     }
 
-    fn newest_conf(&self) -> Option<Conf> {
+    fn newest_conf(&self) -> Option<Membership> {
         self.nodes
             .values()
             .filter_map(|n| {
@@ -659,7 +663,7 @@ impl World {
                             let s = m.status();
                             s.last == last
                                 && s.committed == last
-                                && s.standing == Standing::Sound
+                                && s.standing == RecoveryState::Recovered
                                 && s.conf == status.conf
                         })
                 })
@@ -677,10 +681,10 @@ impl World {
             self.state()
         );
         let whom = match &event {
-            Event::Tick(id, life)
-            | Event::Write(id, life)
-            | Event::Flush(id, life, _)
-            | Event::Pump(id, life) => {
+            SimEvent::Tick(id, life)
+            | SimEvent::Write(id, life)
+            | SimEvent::Flush(id, life, _)
+            | SimEvent::Pump(id, life) => {
                 let Some(node) = self
                     .nodes
                     .get(id)
@@ -688,7 +692,7 @@ impl World {
                 else {
                     return;
                 };
-                if node.paused_until > self.now && !matches!(event, Event::Flush(..)) {
+                if node.paused_until > self.now && !matches!(event, SimEvent::Flush(..)) {
                     let wait = node.paused_until - self.now;
                     self.at(wait, event);
                     return;
@@ -698,11 +702,11 @@ impl World {
             _ => None,
         };
         match event {
-            Event::Tick(id, life) => {
+            SimEvent::Tick(id, life) => {
                 let node = self.node(id);
                 let room = !node.crowded && !node.disk.borrow().full;
                 self.on(id, |member| {
-                    member.set_room(room);
+                    member.set_has_space(room);
                     member.tick()
                 });
                 // Clocks run at different speeds, and some jump.
@@ -713,66 +717,70 @@ impl World {
                     }
                     next += self.random.below(200);
                 }
-                self.at(next, Event::Tick(id, life));
+                self.at(next, SimEvent::Tick(id, life));
             }
-            Event::Deliver(bytes, frames) => self.deliver(bytes, frames),
-            Event::Write(id, life) => self.write(id, life),
-            Event::Flush(id, _, upto) => {
+            SimEvent::Deliver(bytes, frames) => self.deliver(bytes, frames),
+            SimEvent::Write(id, life) => self.write(id, life),
+            SimEvent::Flush(id, _, upto) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
                     let mut disk = node.disk.borrow_mut();
                     disk.flushed = disk.flushed.max(upto.min(disk.written));
                 }
                 self.on(id, SimMember::persisted);
             }
-            Event::Pump(id, _) => self.on(id, SimMember::pump),
-            Event::Send => {
+            SimEvent::Pump(id, _) => self.on(id, SimMember::propose_pending),
+            SimEvent::Send => {
                 let wait = 1 + self.random.below(2 * self.plan.send_every);
-                self.at(wait, Event::Send);
+                self.at(wait, SimEvent::Send);
                 if !self.resting {
                     self.send();
                 }
             }
-            Event::Read => {
+            SimEvent::Read => {
                 let wait = 1 + self.aside.below(4 * self.plan.send_every);
-                self.at(wait, Event::Read);
+                self.at(wait, SimEvent::Read);
                 let mut whom = self.up();
                 if self.aside.permille(700) {
                     // All members that believe to be leader; one of them may be wrong.
-                    whom.retain(|id| self.nodes[id].role.is_some_and(|r| r.role == Role::Leading));
+                    whom.retain(|id| {
+                        self.nodes[id]
+                            .role
+                            .is_some_and(|r| r.role == RaftRole::Leading)
+                    });
                 }
                 if let Some(id) = self.aside.pick(&whom) {
                     self.read(id);
                 }
             }
-            Event::Fault => {
+            SimEvent::Fault => {
                 if !self.healed {
                     let wait = 1 + self.random.below(2 * self.plan.fault_every);
-                    self.at(wait, Event::Fault);
+                    self.at(wait, SimEvent::Fault);
                     self.fault();
                 }
             }
-            Event::Membership => {
+            SimEvent::Membership => {
                 if !self.healed {
                     let wait = 100 + self.random.below(800);
-                    self.at(wait, Event::Membership);
+                    self.at(wait, SimEvent::Membership);
                     self.change_membership();
                 }
             }
-            Event::Tables => {
+            SimEvent::Tables => {
                 let wait = 1 + self.random.below(2 * self.plan.change_every);
-                self.at(wait, Event::Tables);
+                self.at(wait, SimEvent::Tables);
                 if !self.resting {
                     self.change_tables();
                 }
             }
-            Event::Compact => {
-                self.at(400, Event::Compact);
+            SimEvent::Compact => {
+                self.at(400, SimEvent::Compact);
                 let up: Vec<u64> = self.up();
                 if let Some(id) = self.random.pick(&up) {
                     self.compact(id);
                 }
             }
-            Event::Restart(id) => {
+            SimEvent::Restart(id) => {
                 if self.nodes[&id].member.is_none() && self.belongs(id) {
                     if self.random.permille(100) {
                         // A user changes `flushDiskType`. The guarantees of the last session still depend on the old
@@ -783,8 +791,8 @@ impl World {
                     self.start(id);
                 }
             }
-            Event::Heal => self.blocked.clear(),
-            Event::Room(id) => self.fill_disk(id, false),
+            SimEvent::Heal => self.blocked.clear(),
+            SimEvent::Room(id) => self.fill_disk(id, false),
         }
         if let Some(id) = whom {
             self.check_order(id);
@@ -801,7 +809,7 @@ impl World {
     }
 
     pub(crate) fn up(&self) -> Vec<u64> {
-        let up = |n: &Node| n.member.is_some() && n.paused_until <= self.now;
+        let up = |n: &SimNode| n.member.is_some() && n.paused_until <= self.now;
         self.nodes
             .iter()
             .filter(|(_, n)| up(n))
@@ -835,7 +843,7 @@ impl World {
                 assert!(broken, "n{id} failed though its disk works: {e:?}");
                 self.say(|_| format!("n{id} stops: {e:?}"));
                 self.fail(id);
-                self.at(300, Event::Restart(id));
+                self.at(300, SimEvent::Restart(id));
             }
         }
     }
@@ -848,7 +856,7 @@ impl World {
         let Some(member) = node.member.as_mut() else {
             return;
         };
-        let Output {
+        let RaftOutput {
             messages,
             commit,
             role,
@@ -892,16 +900,16 @@ impl World {
         let mut begins_to_lead = false;
         if let Some(now) = role {
             let before = node.role.replace(now);
-            if !matches!(now.role, Role::Leading) {
+            if !matches!(now.role, RaftRole::Leading) {
                 self.count.doubtful += node.waiting.len() as u64;
                 node.waiting.clear();
             }
-            if matches!(now.role, Role::Elected | Role::Leading) {
+            if matches!(now.role, RaftRole::Elected | RaftRole::Leading) {
                 let first = *self.leaders.entry(now.term).or_insert(id);
                 assert_eq!(first, id, "two leaders in term {}", now.term);
             }
             self.say(|_| format!("n{id} {now:?}"));
-            if now.role == Role::Leading && before.is_none_or(|b| b.role != Role::Leading) {
+            if now.role == RaftRole::Leading && before.is_none_or(|b| b.role != RaftRole::Leading) {
                 begins_to_lead = true;
                 self.check_acknowledged(id, now.term);
                 // An earlier leader may not know yet that it was replaced.
@@ -924,7 +932,7 @@ impl World {
     }
 
     pub(crate) fn pump_in(&mut self, id: u64, life: u64, wait: u64) {
-        self.at(wait, Event::Pump(id, life));
+        self.at(wait, SimEvent::Pump(id, life));
     }
 
     pub(crate) fn schedule_write(&mut self, id: u64) {
@@ -939,7 +947,7 @@ impl World {
         node.writing = true;
         let (life, stalled) = (node.life, node.stalled_until.saturating_sub(self.now));
         let wait = stalled + self.random.below(3);
-        self.at(wait, Event::Write(id, life));
+        self.at(wait, SimEvent::Write(id, life));
     }
 
     fn write(&mut self, id: u64, life: u64) {
@@ -947,7 +955,7 @@ impl World {
             return;
         };
         if node.disk.borrow().full {
-            self.at(TICK_MS, Event::Write(id, life));
+            self.at(TICK_MS, SimEvent::Write(id, life));
             return;
         }
         node.writing = false;
@@ -957,12 +965,12 @@ impl World {
             disk.written
         };
         let wait = 1 + self.random.below(8) + node.stalled_until.saturating_sub(self.now);
-        self.at(wait, Event::Flush(id, life, upto));
+        self.at(wait, SimEvent::Flush(id, life, upto));
         self.on(id, SimMember::persisted);
     }
 
     /// A member reports that everything up to this position is committed.
-    fn committed_on(&mut self, id: u64, commit: Watermark) {
+    fn committed_on(&mut self, id: u64, commit: CommitWatermark) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -979,7 +987,7 @@ impl World {
                 None => {
                     assert_eq!(self.committed.len() as u64, index - 1);
                     self.committed.push(of_this);
-                    if d.kind == Kind::Records {
+                    if d.kind == RaftEntryKind::Records {
                         let once = self.taken.insert(disk::record(frame));
                         assert!(
                             once,
@@ -995,7 +1003,7 @@ impl World {
         node.checked = commit.index;
         drop(disk);
         let mut newest = self.acknowledged.last().map_or(0, |a| a.0);
-        let (done, rest): (Vec<Sent>, Vec<Sent>) =
+        let (done, rest): (Vec<InFlightSend>, Vec<InFlightSend>) =
             node.waiting.iter().partition(|s| s.end <= commit.position);
         node.waiting = rest;
         for sent in done {
@@ -1038,8 +1046,8 @@ impl World {
     fn read(&mut self, id: u64) {
         let node = &self.nodes[&id];
         self.count.reads += 1;
-        let Some(RoleNow {
-            role: Role::Leading,
+        let Some(RaftRoleState {
+            role: RaftRole::Leading,
             term,
             ..
         }) = node.role
@@ -1108,10 +1116,10 @@ impl World {
         }
         if self.random.permille(self.plan.double) {
             let wait = self.random.below(4 * self.plan.max_delay);
-            self.at(wait, Event::Deliver(bytes.clone(), frames.clone()));
+            self.at(wait, SimEvent::Deliver(bytes.clone(), frames.clone()));
         }
         let wait = self.random.below(self.plan.max_delay);
-        self.at(wait, Event::Deliver(bytes, frames));
+        self.at(wait, SimEvent::Deliver(bytes, frames));
     }
 
     fn deliver(&mut self, bytes: Vec<u8>, frames: Vec<u8>) {
@@ -1122,7 +1130,7 @@ impl World {
         };
         if node.paused_until > self.now {
             let wait = node.paused_until - self.now;
-            self.at(wait, Event::Deliver(bytes, frames));
+            self.at(wait, SimEvent::Deliver(bytes, frames));
             return;
         }
         let standing = node.member.as_ref().map(|m| m.hard_state().standing);
@@ -1130,11 +1138,11 @@ impl World {
         let Some(node) = self.nodes.get(&to) else {
             return;
         };
-        if standing != Some(Standing::Sound)
+        if standing != Some(RecoveryState::Recovered)
             && node
                 .member
                 .as_ref()
-                .is_some_and(|m| m.hard_state().standing == Standing::Sound)
+                .is_some_and(|m| m.hard_state().standing == RecoveryState::Recovered)
         {
             self.count.recovered += 1;
         }
@@ -1160,7 +1168,7 @@ impl World {
         }
         let life = self.nodes[&id].life;
         let wait = self.random.below(3);
-        self.at(wait, Event::Pump(id, life));
+        self.at(wait, SimEvent::Pump(id, life));
     }
 
     /// Appends a message as the send path does: index and position are assigned under one lock, then the bytes are
@@ -1181,20 +1189,20 @@ impl World {
             return false;
         }
         let position = disk.place(len.into());
-        let Ok(stamp) = node.gate.stamp(Kind::Records, position, len) else {
+        let Ok(stamp) = node.gate.stamp(RaftEntryKind::Records, position, len) else {
             return false;
         };
         assert!(node.member.is_some());
-        let d = Descriptor {
+        let d = EntryDescriptor {
             index: stamp.index,
             term: stamp.term,
             position,
             len,
-            kind: Kind::Records,
+            kind: RaftEntryKind::Records,
         };
         disk.push(d, disk::frame(d.index, d.term, position, d.kind, &payload));
         drop(disk);
-        node.waiting.push(Sent {
+        node.waiting.push(InFlightSend {
             id: record,
             index: d.index,
             end: d.end(),
@@ -1210,13 +1218,13 @@ impl World {
             return true;
         };
         if let Some(member) = &node.member {
-            return member.hard_state().standing != Standing::Sound;
+            return member.hard_state().standing != RecoveryState::Recovered;
         }
         let state = node.disk.borrow().state.clone();
         let standing = state
             .and_then(|s| HardState::decode(&s))
             .map(|s| s.standing);
-        standing != Some(Standing::Sound) || node.unclean
+        standing != Some(RecoveryState::Recovered) || node.unclean
     }
 
     /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at a time, and only
@@ -1230,17 +1238,15 @@ impl World {
                 let state = n.disk.borrow().state.clone();
                 let state = state.and_then(|s| HardState::decode(&s));
                 state.is_none_or(|s| {
-                    s.conf().is_some_and(|(_, c)| *c == conf) || s.standing == Standing::Blank
+                    s.conf().is_some_and(|(_, c)| *c == conf) || s.standing == RecoveryState::Empty
                 })
             })
         });
         let pending = self.nodes.values().any(|n| {
             let disk = n.disk.borrow();
-            disk.frames
-                .iter()
-                .rev()
-                .take(50)
-                .any(|(d, _)| d.kind == Kind::Change && d.index > self.committed.len() as u64)
+            disk.frames.iter().rev().take(50).any(|(d, _)| {
+                d.kind == RaftEntryKind::Change && d.index > self.committed.len() as u64
+            })
         });
         let shaky = conf
             .voters
@@ -1280,11 +1286,11 @@ impl World {
                 for other in self.up() {
                     self.lose_connection(other, id);
                 }
-                self.at(restart_after, Event::Restart(id));
+                self.at(restart_after, SimEvent::Restart(id));
             }
             20..40 if running && (self.plan.sync[id as usize - 1] || self.may_lose(id)) => {
                 self.power_cut(id);
-                self.at(restart_after, Event::Restart(id));
+                self.at(restart_after, SimEvent::Restart(id));
             }
             40..45 if self.plan.sync.iter().all(|&s| s) => {
                 self.count.power_cuts += 1;
@@ -1293,12 +1299,12 @@ impl World {
                         self.power_cut(id);
                     }
                     let wait = 50 + self.random.below(500);
-                    self.at(wait, Event::Restart(id));
+                    self.at(wait, SimEvent::Restart(id));
                 }
             }
             45..52 if self.may_lose(id) => {
                 self.empty(id);
-                self.at(restart_after, Event::Restart(id));
+                self.at(restart_after, SimEvent::Restart(id));
             }
             52..57 if running && (self.plan.sync[id as usize - 1] || self.may_lose(id)) => {
                 self.say(|_| format!("n{id}: the disk breaks"));
@@ -1315,7 +1321,7 @@ impl World {
                 let ms = 100 + self.random.below(5000);
                 self.say(|_| format!("n{id}: the disk is full for {ms} ms"));
                 self.fill_disk(id, true);
-                self.at(ms, Event::Room(id));
+                self.at(ms, SimEvent::Room(id));
             }
             68..72 => {
                 let most = [1500, 6000][self.random.below(2) as usize];
@@ -1366,7 +1372,7 @@ impl World {
                     }
                 }
                 let ms = 200 + self.random.below(6000);
-                self.at(ms, Event::Heal);
+                self.at(ms, SimEvent::Heal);
             }
             90..100 => {
                 let Some(leader) = self.leader().filter(|l| self.up().contains(l)) else {
@@ -1390,25 +1396,25 @@ impl World {
         let members: Vec<u64> = conf.voters.iter().chain(&conf.learners).copied().collect();
         let change = if let Some(&id) = conf.learners.first() {
             if self.random.permille(900) {
-                Change::Promote { id }
+                MembershipChange::Promote { id }
             } else {
-                Change::Remove { id }
+                MembershipChange::Remove { id }
             }
         } else if conf.voters.len() > 3 && self.random.permille(500) || conf.voters.len() >= 5 {
             let Some(id) = self.random.pick(&members) else {
                 return;
             };
-            Change::Remove { id }
+            MembershipChange::Remove { id }
         } else {
             let Some(id) = (1..=7).find(|id| !members.contains(id)) else {
                 return;
             };
-            Change::AddLearner {
+            MembershipChange::AddLearner {
                 id,
                 address: format!("n{id}:1"),
             }
         };
-        if let Change::Promote { id } = change
+        if let MembershipChange::Promote { id } = change
             && self.shaky(id)
         {
             // The member lost its volume after its last contact with the leader, so the change would begin with one
@@ -1424,13 +1430,13 @@ impl World {
         }
         self.say(|_| format!("n{leader} proposes {change:?}"));
         self.count.changes += 1;
-        if let Change::AddLearner { id, .. } = change {
+        if let MembershipChange::AddLearner { id, .. } = change {
             // This is a new pod: no process runs under this id, and its volume is empty.
             if self.nodes.get(&id).is_some_and(|n| n.member.is_some()) {
                 self.stop(id, |_, disk| disk.base.index);
             }
             if let Some(node) = self.nodes.get_mut(&id) {
-                *node.disk.borrow_mut() = Disk::default();
+                *node.disk.borrow_mut() = SimDisk::default();
                 node.unclean = false;
             }
             self.start(id);
@@ -1442,7 +1448,7 @@ impl World {
         let end = self.nodes[&id].disk.borrow().place(1) + segments * SEGMENT;
         while self.nodes[&id].disk.borrow().place(1) < end {
             self.send_to(id);
-            self.on(id, SimMember::pump);
+            self.on(id, SimMember::propose_pending);
             self.for_ms(5);
         }
     }

@@ -3,17 +3,17 @@
 use std::fs;
 use std::sync::Arc;
 
-use broker::config::Hidden;
+use broker::config::Redacted;
 use broker::{Broker, BrokerConfig};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 
-use crate::support::{Client, message, metric, small, start, until};
+use crate::support::{TestClient, message, metric, small, start, until};
 
 pub(crate) const ACCOUNTS: &str = "accounts:\n- accessKey: somebody\n  secretKey: secret-1\n  topicPerms: [own=PUB|SUB]\n- accessKey: administrator\n  secretKey: secret-2\n  admin: true\n";
 
-pub(crate) fn client(broker: &Broker, user: &str, secret: &str) -> Client {
-    Client {
+pub(crate) fn client(broker: &Broker, user: &str, secret: &str) -> TestClient {
+    TestClient {
         client: RemotingClient::new(ClientConfig {
             credentials: Some(Arc::new(Credentials {
                 access_key: user.to_owned(),
@@ -35,7 +35,7 @@ pub(crate) fn create(topic: &str) -> RemotingCommand {
 }
 
 /// The reason of a refusal; empty if the request succeeded.
-async fn refusal(client: &Client, request: RemotingCommand) -> String {
+async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
     let answer = client.call(request).await;
     match answer.code {
         response_code::SUCCESS => String::new(),
@@ -53,14 +53,14 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     let broker = start(BrokerConfig {
         acl_enable: true,
         acl_config_path: folder.path().to_string_lossy().into_owned(),
-        inner_client_authentication_credentials: Hidden(credentials.to_owned()),
+        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
         ..small(&folder.path().join("store"))
     })
     .await;
     let send = |topic: &str| message(topic, 0, 1, "", b"body");
     let somebody = client(&broker, "somebody", "secret-1");
     let administrator = client(&broker, "administrator", "secret-2");
-    let said = refusal(&Client::of(&broker), send("own")).await;
+    let said = refusal(&TestClient::of(&broker), send("own")).await;
     assert!(said.contains("is not signed"), "{said}");
     let said = refusal(&client(&broker, "somebody", "secret-2"), send("own")).await;
     assert_eq!(said, "Check signature failed for accessKey=somebody");

@@ -10,7 +10,7 @@ use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::Clock;
 
-use crate::admin::support::{Client, SetClock, producer, request};
+use crate::admin::support::{AdjustableClock, RecordingClient, producer, request};
 use crate::ha::support::{level, same_log};
 use crate::support::{message, pull, small, until};
 
@@ -19,13 +19,13 @@ const COMMIT: &str = "8";
 const ROLLBACK: &str = "12";
 
 /// Two groups, "a" with a slave and "b" without, on one name server and one clock.
-struct Cluster {
+struct ActingMasterCluster {
     names: NameServer,
-    clock: Arc<SetClock>,
+    clock: Arc<AdjustableClock>,
     dir: tempfile::TempDir,
 }
 
-impl Cluster {
+impl ActingMasterCluster {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let names = NameServer::start(NamesrvConfig {
@@ -81,16 +81,16 @@ impl Cluster {
     /// Waits until the slave has the log and all tables of its master.
     async fn copied(&self, master: &Broker, slave: &Broker) {
         until("the slave has the log", || level(master, slave)).await;
-        let copied = slave.state.copies.copied_ms();
+        let copied = slave.state.copies.last_sync_ms();
         until("the slave has the tables", || {
-            slave.state.copies.copied_ms() > copied && slave.state.copies.master_answers()
+            slave.state.copies.last_sync_ms() > copied && slave.state.copies.is_master_reachable()
         })
         .await;
     }
 }
 
-fn client(broker: &Broker) -> Client {
-    Client::new(broker.state.node.listen_address())
+fn client(broker: &Broker) -> RecordingClient {
+    RecordingClient::new(broker.state.node.listen_address())
 }
 
 /// The bodies of all messages in "T", sorted.
@@ -108,7 +108,7 @@ fn bodies(brokers: &[&Broker]) -> Vec<String> {
     all
 }
 
-async fn send(client: &Client, properties: &str, body: &str) -> RemotingCommand {
+async fn send(client: &RecordingClient, properties: &str, body: &str) -> RemotingCommand {
     let answer = client
         .send(message("T", 0, 1, properties, body.as_bytes()))
         .await;
@@ -117,7 +117,11 @@ async fn send(client: &Client, properties: &str, body: &str) -> RemotingCommand 
 }
 
 /// A half message with the current time, because messages older than `fileReservedTime` are given up.
-async fn prepare(cluster: &Cluster, client: &Client, body: &str) -> RemotingCommand {
+async fn prepare(
+    cluster: &ActingMasterCluster,
+    client: &RecordingClient,
+    body: &str,
+) -> RemotingCommand {
     let properties = format!("UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}");
     let half = message("T", 0, 1, &properties, body.as_bytes())
         .with_ext("f", "4")
@@ -141,7 +145,7 @@ fn end(queue_offset: &str, position: &str) -> RemotingCommand {
     request(code::END_TRANSACTION, &fields)
 }
 
-async fn decide(client: &Client, end: &RemotingCommand, decision: &str) {
+async fn decide(client: &RecordingClient, end: &RemotingCommand, decision: &str) {
     let end = end.clone().with_ext("commitOrRollback", decision);
     let answer = client.send(end).await;
     assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
@@ -149,7 +153,7 @@ async fn decide(client: &Client, end: &RemotingCommand, decision: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_due_without_a_master_arrives_once_through_another_group() {
-    let cluster = Cluster::new().await;
+    let cluster = ActingMasterCluster::new().await;
     let master = cluster.start("a", 0, |_| {}).await;
     let slave = cluster.start("a", 1, |_| {}).await;
     let ask_at_once = |config: &mut BrokerConfig| {
@@ -175,10 +179,10 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     decide(&to_master, &committed, COMMIT).await;
     decide(&to_master, &rolled_back, ROLLBACK).await;
     cluster.copied(&master, &slave).await;
-    assert!(!slave.state.acting.acts());
+    assert!(!slave.state.acting.is_acting());
 
     master.shutdown().await;
-    until("the slave acts", || slave.state.acting.acts()).await;
+    until("the slave acts", || slave.state.acting.is_acting()).await;
     let log = slave.state.store.written();
     let to_other = client(&other);
     to_other.heartbeat(&producer("p", "P")).await;
@@ -205,7 +209,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     assert_eq!(RecordView::parse(&read.body).unwrap().body, b"committed");
 
     let master = cluster.start("a", 0, |_| {}).await;
-    assert!(!slave.state.acting.acts());
+    assert!(!slave.state.acting.is_acting());
     // The producer's own answer, which comes late, must not deliver the message again.
     decide(&client(&master), &open, COMMIT).await;
     cluster.clock.set_forward(Duration::from_hours(6));
@@ -229,7 +233,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_remote_escape_messages_wait_for_the_master() {
-    let cluster = Cluster::new().await;
+    let cluster = ActingMasterCluster::new().await;
     let stays = |config: &mut BrokerConfig| config.enable_remote_escape = false;
     let master = cluster.start("a", 0, stays).await;
     let slave = cluster.start("a", 1, stays).await;
@@ -238,7 +242,7 @@ async fn without_remote_escape_messages_wait_for_the_master() {
     cluster.copied(&master, &slave).await;
     master.shutdown().await;
     until("the slave knows of no master", || {
-        slave.state.node.role.now().master.address.is_none()
+        slave.state.node.role.current().master.address.is_none()
     })
     .await;
     cluster.clock.set_forward(Duration::from_mins(1));

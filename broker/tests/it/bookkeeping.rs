@@ -6,8 +6,8 @@ use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 use store::TimerProgress;
 
-use crate::admin::support::{Rig, property};
-use crate::support::{PATIENCE, message};
+use crate::admin::support::{TestCluster, property};
+use crate::support::{TIMEOUT, message};
 
 #[tokio::test]
 async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
@@ -31,7 +31,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         "MAX_RECONSUME_TIMES",
         "__SHARDINGKEY",
     ];
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     for name in of_broker.into_iter().chain(of_clients) {
         let properties = format!("{name}\u{1}x\u{2}");
         let (_, offset) = rig.admin.produce("T", 0, "body", &properties).await;
@@ -49,7 +49,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
 
 #[tokio::test]
 async fn internal_topics_take_no_messages_from_clients() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     for (code, topic) in [
         (request_code::SEND_MESSAGE_V2, "rmq_sys_REVIVE_LOG_other"),
         (
@@ -72,7 +72,7 @@ async fn internal_topics_take_no_messages_from_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_disk() {
-    let rig = Rig::start_with(|config| {
+    let rig = TestCluster::start_with(|config| {
         config.flush_delay_offset_interval = 100;
         // The log is synced only on request.
         config.flush_commit_log_least_pages = 1_000_000;
@@ -89,7 +89,7 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
             .and_then(|bytes| TimerProgress::decode(&bytes))
             .is_some_and(|progress| progress.read_time_ms > 0 && progress.queue_offset > 0)
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut pace = tokio::time::interval(std::time::Duration::from_millis(50));
     while !(level_is_saved() && timer_is_saved()) {
         assert!(

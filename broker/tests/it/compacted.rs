@@ -7,7 +7,7 @@ use broker::{Broker, BrokerConfig};
 use protocol::message::records;
 use protocol::{request_code as code, response_code};
 
-use crate::admin::support::{Client as Admin, Rig, property};
+use crate::admin::support::{RecordingClient as Admin, TestCluster, property};
 use crate::ha::support::{SEGMENT, level, master, points_at, same_log, slave};
 use crate::support::*;
 
@@ -72,7 +72,7 @@ fn small_files(config: &mut BrokerConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newest_message_of_each_key_outlives_its_file() {
-    let rig = Rig::start_with(small_files).await;
+    let rig = TestCluster::start_with(small_files).await;
     create(&rig.admin).await;
     rig.admin.create_group("G").await;
     for properties in ["", "KEYS\u{1}  \u{2}", "TAGS\u{1}a\u{2}"] {
@@ -113,7 +113,7 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
     assert_eq!(records(&found.body).count(), 1, "copies are found by key");
 
     // The same again after a restart, with some values that changed.
-    let rig = Rig::start_in(rig.stop().await, small_files).await;
+    let rig = TestCluster::start_in(rig.stop().await, small_files).await;
     for n in 0..20 {
         let name = format!("order {n}");
         rig.admin.produce(TOPIC, 1, "changed", &key(&name)).await;
@@ -184,7 +184,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_topic_stays_one() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     create(&rig.admin).await;
     let fields = [
         ("topic", TOPIC),

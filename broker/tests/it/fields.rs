@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use broker::processor::{SERVED_DIRECTLY, served};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use crate::support::{Client, message, small, start};
+use crate::support::{TestClient, message, small, start};
 
-type Fields = &'static [(&'static str, &'static str)];
+type HeaderFields = &'static [(&'static str, &'static str)];
 
-const QUEUE: Fields = &[("topic", "T"), ("queueId", "0")];
+const QUEUE: HeaderFields = &[("topic", "T"), ("queueId", "0")];
 /// Otherwise each reply would wait for a heartbeat of the client that asked.
 const PASSED_ON: (&str, &str) = ("passedOn", "true");
-const SEND: Fields = &[
+const SEND: HeaderFields = &[
     ("producerGroup", "P"),
     ("topic", "T"),
     ("defaultTopic", "TBW102"),
@@ -29,7 +29,7 @@ const SEND: Fields = &[
     ("batch", "false"),
     PASSED_ON,
 ];
-const SEND_V2: Fields = &[
+const SEND_V2: HeaderFields = &[
     ("a", "P"),
     ("b", "T"),
     ("c", "TBW102"),
@@ -45,7 +45,7 @@ const SEND_V2: Fields = &[
     ("m", "false"),
     PASSED_ON,
 ];
-const PULL: Fields = &[
+const PULL: HeaderFields = &[
     ("consumerGroup", "G"),
     ("topic", "T"),
     ("queueId", "0"),
@@ -61,8 +61,8 @@ const PULL: Fields = &[
 ];
 
 /// The fields of a valid request, and its body.
-fn request(code: i32) -> Option<(Fields, &'static str)> {
-    let fields: Fields = match code {
+fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
+    let fields: HeaderFields = match code {
         code::SEND_MESSAGE | code::SEND_REPLY_MESSAGE => SEND,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => SEND_V2,
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => PULL,
@@ -362,7 +362,7 @@ fn bodies() -> Vec<Vec<u8>> {
 async fn every_request_with_a_bad_field_gets_a_documented_code() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let known: BTreeSet<i32> = served().chain(SERVED_DIRECTLY).collect();
     let call = async |code: i32, fields: &[(&str, &str)], body: &[u8], what: &str| {
         let mut request = RemotingCommand::request(code).with_body(body.to_vec());

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use protocol::body::{ConsumeType, ConsumerData, HeartbeatData, MessageModel, SubscriptionData};
-use protocol::json::KeyStyle;
+use protocol::json::QueueKeyStyle;
 use protocol::message::records;
 use protocol::{RemotingCommand, json, request_code, response_code};
 
-use crate::support::{Client, message, pull, small, start, until};
+use crate::support::{TestClient, message, pull, small, start, until};
 
 fn sql(offset: i64, expression: &str, suspend_ms: u64) -> RemotingCommand {
     pull("consumers", "orders", 0, offset, expression, suspend_ms)
@@ -44,11 +44,14 @@ fn subscription(expression: &str) -> SubscriptionData {
 async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbeat() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     client.call(order(5, b"one")).await;
     let check = async |expression: &str| {
-        let data =
-            String::from_utf8(json::to_vec(&subscription(expression), KeyStyle::Escaped)).unwrap();
+        let data = String::from_utf8(json::to_vec(
+            &subscription(expression),
+            QueueKeyStyle::Escaped,
+        ))
+        .unwrap();
         let body = format!(r#"{{"clientId":"c","group":"consumers","subscriptionData":{data}}}"#);
         let request = RemotingCommand::request(request_code::CHECK_CLIENT_CONFIG);
         client.call(request.with_body(body.into_bytes())).await
@@ -65,7 +68,7 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
         };
         let request = RemotingCommand::request(request_code::HEART_BEAT);
         client
-            .call(request.with_body(json::to_vec(&body, KeyStyle::Escaped)))
+            .call(request.with_body(json::to_vec(&body, QueueKeyStyle::Escaped)))
             .await
     };
     let registered = || sql(0, "", 0).with_ext("sysFlag", "0");
@@ -114,7 +117,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     const LONG_MS: u64 = 120_000;
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for price in [7, 1, 2, 3] {
         client.call(order(price, b"-")).await;
     }
@@ -130,7 +133,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
         ..HeartbeatData::default()
     };
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT);
-    let body = json::to_vec(&body, KeyStyle::Escaped);
+    let body = json::to_vec(&body, QueueKeyStyle::Escaped);
     client.call(heartbeat.with_body(body)).await;
     let found = client.call(sql(0, "price = 7", LONG_MS)).await;
     assert_eq!((prices(&found), next(&found)), (vec!["7".to_owned()], 4));
@@ -147,7 +150,7 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
 async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let (client, producer) = (Client::of(&broker), Client::of(&broker));
+    let (client, producer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
     let sends = async {
@@ -176,7 +179,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
 async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     const MESSAGES: usize = 12_000;
     for number in 0..MESSAGES {
         let request = order(number, &[7; 300]);

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use broker::config::BrokerRole;
 use protocol::{request_code, response_code};
 
-use crate::admin::support::Rig;
+use crate::admin::support::TestCluster;
 use crate::filling_disk::FillingDisk;
 use crate::pops::{acknowledge, bodies, pop};
 use crate::support::{message, name_server, until};
 
-async fn fill_a_file(rig: &Rig) {
+async fn fill_a_file(rig: &TestCluster) {
     for _ in 0..12 {
         rig.admin.produce("T", 0, &"x".repeat(100_000), "").await;
     }
 }
 
-async fn until_producers_are_refused(rig: &Rig) {
+async fn until_producers_are_refused(rig: &TestCluster) {
     until("a full disk", || rig.broker.state.store.writable().is_err()).await;
     let response = rig.admin.send(message("T", 0, 1, "", b"refused")).await;
     assert_eq!(response.code, response_code::SERVICE_NOT_AVAILABLE);
@@ -25,7 +25,7 @@ async fn until_producers_are_refused(rig: &Rig) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
     let disk = Arc::new(FillingDisk::default());
-    let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |_| {}).await;
+    let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |_| {}).await;
     for body in ["a", "b"] {
         rig.admin.produce("T", 0, body, "").await;
     }
@@ -62,7 +62,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
     let names = name_server(directory.path()).await;
     let disk = Arc::new(FillingDisk::default());
     let start = async |id, role| {
-        let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |config| {
+        let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |config| {
             config.broker_id = id;
             config.broker_role = role;
             config.namesrv_addr = names.address().to_string();
@@ -109,7 +109,7 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     let disk = Arc::new(FillingDisk::default());
-    let rig = Rig::start_on_disk(Arc::clone(&disk) as _, |config| {
+    let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |config| {
         config.clean_file_forcibly_enable = false;
         config.message_delay_level = "1s 1s".to_owned();
     })
@@ -129,7 +129,7 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     // Level 1 is tried before level 2.
     state
         .schedule
-        .start(broker_core::delivery::Target::OwnLog)
+        .start(broker_core::delivery::DeliveryTarget::OwnLog)
         .unwrap();
     rig.admin.until_pulled("G", "T", 1, 0).await;
     assert_eq!(state.store.max_offset("T", 2), 0);

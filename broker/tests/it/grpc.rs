@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::grpc::code;
 use ::grpc::message::*;
-use admin::Admin;
+use admin::AdminClient;
 use admin::EXTERNAL_ADDRESSES;
 use broker::BrokerConfig;
 use futures::channel::mpsc;
@@ -24,13 +24,13 @@ use tonic::client::{Grpc, GrpcService};
 use tonic_prost::ProstCodec;
 
 use crate::accounts;
-use crate::admin::support::{Rig, SetClock};
-use crate::support::{PATIENCE, name_server, small, start, until};
+use crate::admin::support::{AdjustableClock, TestCluster};
+use crate::support::{TIMEOUT, name_server, small, start, until};
 
 #[derive(Clone)]
-struct Channel(SendRequest<Body>);
+struct Http2Channel(SendRequest<Body>);
 
-impl GrpcService<Body> for Channel {
+impl GrpcService<Body> for Http2Channel {
     type ResponseBody = Incoming;
     type Error = hyper::Error;
     type Future = Pin<Box<dyn Future<Output = hyper::Result<http::Response<Incoming>>> + Send>>;
@@ -45,16 +45,16 @@ impl GrpcService<Body> for Channel {
 }
 
 /// One client, with its id in all calls.
-struct Api {
-    channel: Channel,
+struct GrpcTestClient {
+    channel: Http2Channel,
     id: &'static str,
     /// Values of `x-mq-date-time` and `authorization`.
     signed: Option<(&'static str, String)>,
 }
 
-type Commands = tonic::Streaming<TelemetryCommand>;
+type TelemetryStream = tonic::Streaming<TelemetryCommand>;
 
-impl Api {
+impl GrpcTestClient {
     async fn connect(port: u16, id: &'static str) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
@@ -62,13 +62,13 @@ impl Api {
             .unwrap();
         tokio::spawn(connection);
         Self {
-            channel: Channel(sender),
+            channel: Http2Channel(sender),
             id,
             signed: None,
         }
     }
 
-    async fn grpc(&self) -> Grpc<Channel> {
+    async fn grpc(&self) -> Grpc<Http2Channel> {
         let origin = http::Uri::from_static("http://127.0.0.1");
         let mut grpc = Grpc::with_origin(self.channel.clone(), origin);
         grpc.ready().await.unwrap();
@@ -118,7 +118,11 @@ impl Api {
     async fn start(
         &self,
         settings: Settings,
-    ) -> (mpsc::UnboundedSender<TelemetryCommand>, Commands, Settings) {
+    ) -> (
+        mpsc::UnboundedSender<TelemetryCommand>,
+        TelemetryStream,
+        Settings,
+    ) {
         let mut grpc = self.grpc().await;
         let (reports, stream) = mpsc::unbounded();
         let report = TelemetryCommand {
@@ -128,7 +132,7 @@ impl Api {
         reports.unbounded_send(report).unwrap();
         let codec = ProstCodec::default();
         let answer = grpc.streaming(self.request(stream), path("Telemetry"), codec);
-        let mut commands: Commands = answer.await.unwrap().into_inner();
+        let mut commands: TelemetryStream = answer.await.unwrap().into_inner();
         let first = commands.message().await.unwrap().unwrap();
         (reports, commands, first.settings.unwrap())
     }
@@ -209,9 +213,9 @@ fn producer(topic: &str) -> Settings {
     }
 }
 
-async fn rig(clock: &Arc<SetClock>) -> (Rig, u16) {
+async fn rig(clock: &Arc<AdjustableClock>) -> (TestCluster, u16) {
     let port = free_port();
-    let rig = Rig::start_with_clock(Arc::clone(clock), |config| {
+    let rig = TestCluster::start_with_clock(Arc::clone(clock), |config| {
         config.grpc_server_port = port;
         config.transaction_check_interval = 100;
         config.transaction_time_out = 0;
@@ -240,9 +244,9 @@ async fn rig(clock: &Arc<SetClock>) -> (Rig, u16) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     let route: QueryRouteResponse = client
         .call(
             "QueryRoute",
@@ -280,7 +284,7 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
         assert_eq!(refused.status.unwrap().code, expected, "{topic}");
     }
 
-    let consumer = Api::connect(port, "consumer").await;
+    let consumer = GrpcTestClient::connect(port, "consumer").await;
     let first = consumer.receive(poll("G", "T")).await.unwrap();
     assert_eq!((&*first[0].body, attempt(&first[0])), (&b"a"[..], 1));
     let fields = [("consumerGroup", "G")];
@@ -356,9 +360,9 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_highest_priority_comes_first_and_failed_messages_when_the_group_says() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     for priority in [0, 2, 1] {
         let system = SystemProperties {
             priority: Some(priority),
@@ -400,9 +404,9 @@ async fn the_highest_priority_comes_first_and_failed_messages_when_the_group_say
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     let (_reports, mut commands, _) = client.start(producer("X")).await;
     let half = || SystemProperties {
         message_type: message_type::TRANSACTION,
@@ -439,12 +443,12 @@ async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
     let group = r#"{"groupName":"G","consumeMessageOrderly":true}"#;
     let code_of_group = request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP;
     rig.admin.with_body(code_of_group, group).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     for body in ["0", "1"] {
         let system = SystemProperties {
             message_group: Some("order-1".to_owned()),
@@ -491,9 +495,9 @@ async fn an_ordered_group_gets_the_messages_of_a_group_one_after_the_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     client.send("T", "a", SystemProperties::default()).await;
     let request = ReceiveMessageRequest {
         auto_renew: true,
@@ -504,7 +508,10 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
     let due = || {
         let consumption = leases.find("G", "T").unwrap();
         let book = consumption.lock().unwrap();
-        book.queues.values().find_map(|queue| queue.due()).unwrap()
+        book.queues
+            .values()
+            .find_map(|queue| queue.next_expiry())
+            .unwrap()
     };
     for _ in 0..2 {
         let before = due();
@@ -563,9 +570,9 @@ async fn check_accounts(of_users: bool) {
         (signed(DATE, ""), "own", code::UNAUTHORIZED),
         (None, "own", code::UNAUTHORIZED),
     ] {
-        let client = Api {
+        let client = GrpcTestClient {
             signed: signed.clone(),
-            ..Api::connect(port, "client").await
+            ..GrpcTestClient::connect(port, "client").await
         };
         let message = Message {
             topic: Some(Resource::named(topic)),
@@ -591,7 +598,7 @@ fn free_port() -> u16 {
 }
 
 /// The endpoints of a topic's brokers, without the queues.
-async fn endpoints(client: &Api, topic: &str) -> Result<Vec<String>, i32> {
+async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, i32> {
     let request = QueryRouteRequest {
         topic: Some(Resource::named(topic)),
         endpoints: None,
@@ -627,7 +634,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     })
     .await;
     let address = broker.state.node.address().to_owned();
-    let admin = Admin::new(
+    let admin = AdminClient::new(
         RemotingClient::new(ClientConfig::default()),
         names.address().to_string(),
     );
@@ -648,8 +655,8 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     for broker in [&address, other.state.node.address()] {
         admin.create_topic(broker, &topic).await.unwrap();
     }
-    let from_inside = Api::connect(inside, "inside").await;
-    let from_outside = Api::connect(outside, "outside").await;
+    let from_inside = GrpcTestClient::connect(inside, "inside").await;
+    let from_outside = GrpcTestClient::connect(outside, "outside").await;
     assert_eq!(
         endpoints(&from_outside, "T").await,
         Err(code::INTERNAL_SERVER_ERROR)
@@ -657,7 +664,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     let own = format!("127.0.0.1:{inside}");
     let put = admin.put_kv(EXTERNAL_ADDRESSES, &own, "mq.example.org:30005");
     put.await.unwrap();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while endpoints(&from_outside, "T").await != Ok(vec!["mq.example.org:30005".to_owned()]) {
         assert!(std::time::Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -671,7 +678,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
 }
 
 /// Creates the ordered group `G`, which retries once, and puts two messages into queue 1 of `F`.
-async fn ordered_backlog(rig: &Rig) -> ReceiveMessageRequest {
+async fn ordered_backlog(rig: &TestCluster) -> ReceiveMessageRequest {
     let group = r#"{"groupName":"G","consumeMessageOrderly":true,"retryMaxTimes":1}"#;
     rig.admin
         .with_body(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, group)
@@ -689,7 +696,7 @@ async fn ordered_backlog(rig: &Rig) -> ReceiveMessageRequest {
 async fn an_ordered_simple_consumer_receives_from_any_queue() {
     let (rig, port) = rig(&Arc::default()).await;
     let request = ordered_backlog(&rig).await;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     for body in ["first", "second"] {
         let received = client.receive(request.clone()).await.unwrap();
         assert_eq!(received[0].body, body);
@@ -700,11 +707,11 @@ async fn an_ordered_simple_consumer_receives_from_any_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordered_message_becomes_a_dead_letter_after_its_last_attempt() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let (rig, port) = rig(&clock).await;
     let mut request = ordered_backlog(&rig).await;
     request.message_queue.as_mut().unwrap().id = 1;
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     for (body, expected) in [("first", 1), ("first", 2), ("second", 1)] {
         let received = client.receive(request.clone()).await.unwrap();
         assert_eq!(
@@ -739,7 +746,7 @@ async fn tags_are_compared_by_name() {
         }),
         ..poll("G", "T")
     };
-    let client = Api::connect(port, "client").await;
+    let client = GrpcTestClient::connect(port, "client").await;
     let received = client.receive(request).await.unwrap();
     assert_eq!((received.len(), &*received[0].body), (1, &b"BB"[..]));
     assert_eq!(client.acknowledge("G", "T", &received[0]).await, code::OK);

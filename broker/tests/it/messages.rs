@@ -12,7 +12,7 @@ use protocol::message::{self, BatchMessage, MessageId, RecordView};
 use protocol::{RemotingCommand, SerializeType, json, request_code, response_code};
 use remoting::RemotingClient;
 
-use crate::support::{self, Client, PATIENCE, metric, name_server, small, until};
+use crate::support::{self, TIMEOUT, TestClient, metric, name_server, small, until};
 
 fn config(folder: &Path, name: &str, namesrv: Option<&NameServer>) -> BrokerConfig {
     BrokerConfig {
@@ -33,7 +33,7 @@ async fn start(config: BrokerConfig) -> Arc<Broker> {
     broker
 }
 
-impl Client {
+impl TestClient {
     async fn send(&self, topic: &str, properties: &str, body: &[u8]) -> RemotingCommand {
         self.call(send(topic, properties, body)).await
     }
@@ -94,7 +94,7 @@ async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
             None,
         ))
         .await;
-        let client = Client::at(broker.state.node.listen_address(), serialize_type);
+        let client = TestClient::at(broker.state.node.listen_address(), serialize_type);
         let given = properties(&[
             ("KEYS", "one two"),
             ("UNIQ_KEY", "U1"),
@@ -176,7 +176,7 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
     let names = name_server(folder.path()).await;
     let first = start(config(folder.path(), "broker-a", Some(&names))).await;
     let second = start(config(folder.path(), "broker-b", Some(&names))).await;
-    let sent = Client::of(&first).send("Fresh", "", b"x").await;
+    let sent = TestClient::of(&first).send("Fresh", "", b"x").await;
     assert_eq!(sent.code, response_code::SUCCESS);
     assert_eq!(
         first
@@ -212,7 +212,7 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
     let mut brokers = Vec::new();
     for _ in 0..1_000 {
         let answer = client
-            .invoke(&names.address().to_string(), route.clone(), PATIENCE)
+            .invoke(&names.address().to_string(), route.clone(), TIMEOUT)
             .await
             .unwrap();
         if answer.code == response_code::SUCCESS {
@@ -242,10 +242,10 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
 async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     client.send("T", "", b"first").await;
     let waiting = tokio::spawn({
-        let client = Client::of(&broker);
+        let client = TestClient::of(&broker);
         async move { client.pull("T", 0, 1, "TagA || TagB", 30_000).await }
     });
     until("waiting", || broker.state.held.len() == 1).await;
@@ -267,12 +267,12 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
     );
     assert_eq!(ext(&over, "nextBeginOffset"), "3");
 
-    let gone = Client::of(&broker);
+    let gone = TestClient::of(&broker);
     let waiting = tokio::spawn({
         let (client, address) = (gone.client.clone(), gone.address.clone());
         async move {
             client
-                .invoke(&address, pull("T", 0, 3, "*", 30_000), PATIENCE)
+                .invoke(&address, pull("T", 0, 3, "*", 30_000), TIMEOUT)
                 .await
         }
     });
@@ -295,7 +295,7 @@ async fn refusals_carry_upstreams_codes() {
         ..config(folder.path(), "b", None)
     })
     .await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     client.send("T", "", b"x").await;
     let big = vec![b'x'; 2_049];
     for (what, command, code) in [
@@ -414,7 +414,7 @@ async fn refusals_carry_upstreams_codes() {
 async fn a_batch_is_consecutive_records_with_an_id_each() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let mut body = Vec::new();
     for n in 0..3 {
         let given = properties(&[
@@ -466,7 +466,7 @@ async fn a_batch_is_consecutive_records_with_an_id_each() {
 async fn a_delayed_message_arrives_when_it_is_due() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     client.send("T", "", b"now").await;
     let sent = client
         .send("T", &properties(&[("DELAY", "1"), ("TAGS", "A")]), b"later")
@@ -485,10 +485,10 @@ async fn a_delayed_message_arrives_when_it_is_due() {
 }
 
 /// Runs a test with the broker's own kind of runtime, in which the sends of all connections share a write
-/// ([`broker::turn`]).
+/// ([`broker::group_commit`]).
 fn in_turns(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    broker::messaging::turn::install(&mut runtime)
+    broker::messaging::group_commit::install(&mut runtime)
         .worker_threads(2)
         .enable_all()
         .build()
@@ -508,7 +508,7 @@ async fn flushed_when_answered() {
         ..config(folder.path(), "b", None)
     })
     .await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for n in 0..20 {
         let sent = client.send("T", "", format!("{n}").as_bytes()).await;
         assert_eq!(sent.code, response_code::SUCCESS);
@@ -537,10 +537,10 @@ async fn many_sends_at_once() {
     const EACH: usize = 200;
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    Client::of(&broker).send("T", "", b"first").await;
+    TestClient::of(&broker).send("T", "", b"first").await;
     let mut senders = tokio::task::JoinSet::new();
     for _ in 0..CONNECTIONS {
-        let client = Client::of(&broker);
+        let client = TestClient::of(&broker);
         senders.spawn(async move {
             let client = Arc::new(client);
             let mut calls = tokio::task::JoinSet::new();
@@ -569,7 +569,7 @@ async fn the_broker_survives_its_restart_and_says_good_bye_before() {
     let folder = tempfile::tempdir().unwrap();
     let names = name_server(folder.path()).await;
     let broker = start(config(folder.path(), "b", Some(&names))).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for n in 0..10 {
         client
             .send(
@@ -619,14 +619,14 @@ async fn the_broker_survives_its_restart_and_says_good_bye_before() {
         RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC).with_ext("topic", "T");
     let gone = client
         .client
-        .invoke(&names.address().to_string(), route, PATIENCE)
+        .invoke(&names.address().to_string(), route, TIMEOUT)
         .await
         .unwrap();
     assert_eq!(gone.code, response_code::TOPIC_NOT_EXIST);
     drop(broker);
 
     let again = start(config(folder.path(), "b", Some(&names))).await;
-    let client = Client::of(&again);
+    let client = TestClient::of(&again);
     assert_eq!(bodies(&client.pull("T", 0, 0, "*", 0).await).len(), 10);
     assert_eq!(
         again.state.metadata.offsets.query("consumers", "T", 0),
@@ -657,7 +657,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
     })
     .await;
     names.shutdown().await;
-    let sent = Client::of(&broker).send("Meanwhile", "", b"x").await;
+    let sent = TestClient::of(&broker).send("Meanwhile", "", b"x").await;
     assert_eq!(
         sent.code,
         response_code::SUCCESS,
@@ -680,7 +680,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
     let route = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
         .with_ext("topic", "Meanwhile");
     let answer = RemotingClient::default()
-        .invoke(&names.address().to_string(), route, PATIENCE)
+        .invoke(&names.address().to_string(), route, TIMEOUT)
         .await
         .unwrap();
     assert_eq!(answer.code, response_code::SUCCESS);
@@ -739,7 +739,7 @@ async fn the_fast_port_serves_everything_but_pulls() {
         broker.state.node.listen_address().ip(),
         broker.state.node.listen_address().port() - 2,
     );
-    let client = Client::at(address, SerializeType::Json);
+    let client = TestClient::at(address, SerializeType::Json);
     assert_eq!(
         client.send("T", "", b"x").await.code,
         response_code::SUCCESS
@@ -749,7 +749,7 @@ async fn the_fast_port_serves_everything_but_pulls() {
         response_code::REQUEST_CODE_NOT_SUPPORTED
     );
     assert_eq!(
-        bodies(&Client::of(&broker).pull("T", 0, 0, "*", 0).await),
+        bodies(&TestClient::of(&broker).pull("T", 0, 0, "*", 0).await),
         ["x"]
     );
     broker.shutdown().await;
@@ -760,7 +760,7 @@ async fn what_has_left_memory_is_read_from_disk() {
     const MESSAGES: usize = 600;
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let body = vec![b'x'; 4_096];
     for _ in 0..MESSAGES {
         assert_eq!(
@@ -796,11 +796,11 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
     const EACH: usize = 500;
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "b", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     client.send("T", "", b"first").await;
     let mut pulls = tokio::task::JoinSet::new();
     for _ in 0..CONNECTIONS {
-        let connection = Arc::new(Client::of(&broker));
+        let connection = Arc::new(TestClient::of(&broker));
         for n in 0..EACH {
             let connection = Arc::clone(&connection);
             let queue = i32::try_from(n % 4).unwrap();
@@ -865,7 +865,7 @@ async fn the_advertised_name_is_resolved_to_what_clients_and_ids_carry() {
         broker.state.node.address(),
         broker.state.node.listen_address().to_string()
     );
-    let sent = Client::of(&broker).send("T", "", b"x").await;
+    let sent = TestClient::of(&broker).send("T", "", b"x").await;
     assert_eq!(
         MessageId::parse(ext(&sent, "msgId")).unwrap().host,
         broker.state.node.listen_address()
@@ -882,7 +882,7 @@ async fn a_name_in_broker_ip1_is_announced_and_ids_carry_its_address() {
         ..config(folder.path(), "b", Some(&names))
     };
     let broker = start(named).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let sent = client.send("T", "", b"x").await;
     let port = broker.state.node.listen_address().port();
     assert_eq!(broker.state.node.address(), format!("localhost:{port}"));
@@ -894,7 +894,7 @@ async fn a_name_in_broker_ip1_is_announced_and_ids_carry_its_address() {
     assert_eq!(id.host, broker.state.node.listen_address());
     let brokers = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
     let name_server = names.address().to_string();
-    let told = client.client.invoke(&name_server, brokers, PATIENCE).await;
+    let told = client.client.invoke(&name_server, brokers, TIMEOUT).await;
     let told = told.unwrap().body;
     let told = String::from_utf8_lossy(&told);
     assert!(told.contains(&format!("\"localhost:{port}\"")), "{told}");
@@ -928,11 +928,11 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         SocketAddr::new(own, port).to_string()
     );
     for from in [own, "127.0.0.1".parse().unwrap()] {
-        let client = Client::at(SocketAddr::new(from, port), SerializeType::Json);
+        let client = TestClient::at(SocketAddr::new(from, port), SerializeType::Json);
         let sent = client.send("T", "", b"x").await;
         let id = MessageId::parse(ext(&sent, "msgId")).unwrap();
         assert_eq!(id.host, broker.state.node.store_host());
-        let admin = admin::Admin::new(client.client.clone(), at.to_string());
+        let admin = admin::AdminClient::new(client.client.clone(), at.to_string());
         let found = admin
             .view_message(broker.state.node.address(), id.offset)
             .await;
@@ -953,7 +953,7 @@ async fn order_topics_follow_the_name_servers_table() {
         .with_ext("key", "Ordered")
         .with_ext("value", "b:4");
     let stored = RemotingClient::default()
-        .invoke(&names.address().to_string(), put, PATIENCE)
+        .invoke(&names.address().to_string(), put, TIMEOUT)
         .await
         .unwrap();
     assert_eq!(stored.code, response_code::SUCCESS);
@@ -962,7 +962,7 @@ async fn order_topics_follow_the_name_servers_table() {
         ..config(folder.path(), "b", Some(&names))
     })
     .await;
-    Client::of(&broker).send("Ordered", "", b"x").await;
+    TestClient::of(&broker).send("Ordered", "", b"x").await;
     until("the flag is set", || {
         broker
             .state
@@ -973,7 +973,7 @@ async fn order_topics_follow_the_name_servers_table() {
     })
     .await;
     broker.state.update_config(|c| c.broker_permission = 4);
-    let refused = Client::of(&broker).send("Ordered", "", b"x").await;
+    let refused = TestClient::of(&broker).send("Ordered", "", b"x").await;
     assert_eq!(
         refused.code,
         response_code::NO_PERMISSION,
@@ -988,13 +988,13 @@ async fn what_an_answer_says_is_there_the_name_server_knows() {
     let folder = tempfile::tempdir().unwrap();
     let names = name_server(folder.path()).await;
     let broker = start(config(folder.path(), "b", Some(&names))).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let asking = RemotingClient::default();
     let address = names.address().to_string();
     let found = async |topic: &str| {
         let route =
             RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC).with_ext("topic", topic);
-        asking.invoke(&address, route, PATIENCE).await.unwrap().code
+        asking.invoke(&address, route, TIMEOUT).await.unwrap().code
     };
     for n in 0..20 {
         let topic = format!("Sent{n}");
@@ -1071,7 +1071,7 @@ async fn probes_and_metrics_are_served_over_http() {
         }
     };
     until("registered", || broker.ready().is_ok()).await;
-    Client::of(&broker).send("T", "", b"x").await;
+    TestClient::of(&broker).send("T", "", b"x").await;
     for path in ["/livez", "/readyz", "/startupz"] {
         let answer = get(port, path).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
@@ -1106,7 +1106,7 @@ async fn a_synchronous_master_without_a_slave_says_so() {
         ..config(folder.path(), "b", None)
     })
     .await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let sent = client.send("T", "", b"stored").await;
     assert_eq!(sent.code, response_code::SLAVE_NOT_AVAILABLE);
     assert_eq!(ext(&sent, "queueOffset"), "0");
@@ -1125,7 +1125,7 @@ async fn a_synchronous_master_without_a_slave_says_so() {
 async fn a_priority_is_the_queue_whatever_the_client_chose() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(config(folder.path(), "broker-a", None)).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for (priority, queue) in [("1", 1), ("9", 3), ("-5", 0)] {
         let priority = properties(&[("_SYS_MSG_PRIORITY_", priority)]);
         let answer = client.send("Urgent", &priority, b"x").await;

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use protocol::request_code as code;
 
-use crate::admin::support::{Rig, SetClock, producer, request};
+use crate::admin::support::{AdjustableClock, TestCluster, producer, request};
 use crate::support::metric;
 
 const HOUR: Duration = Duration::from_hours(1);
 
 #[tokio::test]
 async fn backlogs_are_counted_in_messages_and_in_time() {
-    let clock = Arc::new(SetClock::default());
-    let rig = Rig::start_with_clock(Arc::clone(&clock), |_| {}).await;
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |_| {}).await;
     rig.admin.create_topic("T", 2).await;
     for group in ["G", "idle", "pops"] {
         rig.admin.create_group(group).await;

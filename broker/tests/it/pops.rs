@@ -12,8 +12,10 @@ use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
-use crate::admin::support::{Client, Rig, SetClock, consumer, property, request};
-use crate::support::{PATIENCE, name_server, small, start, until};
+use crate::admin::support::{
+    AdjustableClock, RecordingClient, TestCluster, consumer, property, request,
+};
+use crate::support::{TIMEOUT, name_server, small, start, until};
 
 const MINUTE: Duration = Duration::from_mins(1);
 /// A poll that ends only because of a message.
@@ -21,7 +23,7 @@ const LONG: &str = "60000";
 
 /// A popped message with the handle that Java's consumer builds from the answer.
 #[derive(Clone, Debug)]
-pub(crate) struct Message {
+pub(crate) struct PoppedMessage {
     body: String,
     topic: String,
     handle: String,
@@ -40,7 +42,7 @@ fn lists(text: &str) -> BTreeMap<(String, String), String> {
 }
 
 /// The messages of an answer (upstream `MQClientAPIImpl.processPopResponse`).
-fn messages(group: &str, answer: &RemotingCommand) -> Vec<Message> {
+fn messages(group: &str, answer: &RemotingCommand) -> Vec<PoppedMessage> {
     if answer.code != response_code::SUCCESS {
         assert_eq!(
             answer.code,
@@ -68,7 +70,7 @@ fn messages(group: &str, answer: &RemotingCommand) -> Vec<Message> {
         let is_retry = handle.split(' ').nth(4) == Some("1");
         let key = ("0".to_owned(), format!("qo{queue}%{offset}"));
         let repeats = counts.get(&key).map(|count| count.parse().unwrap());
-        Message {
+        PoppedMessage {
             body: String::from_utf8(record.body.to_vec()).unwrap(),
             topic: match is_retry {
                 true => format!("%RETRY%{group}_{topic}"),
@@ -99,12 +101,17 @@ fn pop_request(group: &str, topic: &str, most: &str, poll: &str) -> RemotingComm
     request(code::POP_MESSAGE, &fields)
 }
 
-pub(crate) async fn pop(client: &Client, group: &str, most: &str, poll: &str) -> Vec<Message> {
+pub(crate) async fn pop(
+    client: &RecordingClient,
+    group: &str,
+    most: &str,
+    poll: &str,
+) -> Vec<PoppedMessage> {
     let answer = client.send(pop_request(group, "T", most, poll)).await;
     messages(group, &answer)
 }
 
-fn change<'a>(group: &'a str, message: &'a Message) -> [(&'a str, &'a str); 5] {
+fn change<'a>(group: &'a str, message: &'a PoppedMessage) -> [(&'a str, &'a str); 5] {
     [
         ("consumerGroup", group),
         ("topic", &message.topic),
@@ -114,24 +121,24 @@ fn change<'a>(group: &'a str, message: &'a Message) -> [(&'a str, &'a str); 5] {
     ]
 }
 
-pub(crate) async fn acknowledge(client: &Client, group: &str, message: &Message) {
+pub(crate) async fn acknowledge(client: &RecordingClient, group: &str, message: &PoppedMessage) {
     client.ok(code::ACK_MESSAGE, &change(group, message)).await;
 }
 
-pub(crate) fn bodies(messages: &[Message]) -> Vec<&str> {
+pub(crate) fn bodies(messages: &[PoppedMessage]) -> Vec<&str> {
     let mut bodies: Vec<&str> = messages.iter().map(|m| m.body.as_str()).collect();
     bodies.sort_unstable();
     bodies
 }
 
-async fn committed(rig: &Rig, group: &str, queue: &str) -> String {
+async fn committed(rig: &TestCluster, group: &str, queue: &str) -> String {
     let fields = [("consumerGroup", group), ("topic", "T"), ("queueId", queue)];
     let answer = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
     answer.ext("offset").unwrap().to_owned()
 }
 
-async fn rig(clock: &Arc<SetClock>) -> Rig {
-    let rig = Rig::start_with_clock(Arc::clone(clock), |_| {}).await;
+async fn rig(clock: &Arc<AdjustableClock>) -> TestCluster {
+    let rig = TestCluster::start_with_clock(Arc::clone(clock), |_| {}).await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     rig
@@ -139,7 +146,7 @@ async fn rig(clock: &Arc<SetClock>) -> Rig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..6 {
         rig.admin.produce("T", n % 2, &n.to_string(), "").await;
@@ -178,7 +185,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
         acknowledge(&rig.admin, "G", message).await;
     }
     until("the copies to be safe", || {
-        rig.broker.state.leases.ring();
+        rig.broker.state.leases.wake_reviver();
         let offsets = &rig.broker.state.metadata.offsets;
         offsets.query("G", "T", 0) == Some(3) && offsets.query("G", "T", 1) == Some(3)
     })
@@ -191,13 +198,14 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
 /// The operator asks this before it removes a broker group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_popped_message_is_unread_until_it_is_acknowledged() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for body in ["0", "1"] {
         rig.admin.produce("T", 0, body, "").await;
     }
     until("the delayed messages to be known", || {
-        rig.broker.state.timers.undelivered().is_some() && rig.broker.state.half_messages.is_known()
+        rig.broker.state.timers.undelivered().is_some()
+            && rig.broker.state.half_messages.is_loaded()
     })
     .await;
     let unread = async || {
@@ -211,7 +219,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     // Now it is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
     until("the copy to be safe", || {
-        rig.broker.state.leases.ring();
+        rig.broker.state.leases.wake_reviver();
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
     })
     .await;
@@ -237,7 +245,7 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     };
     let master = start(config(0, BrokerRole::AsyncMaster)).await;
     let slave = start(config(1, BrokerRole::Slave)).await;
-    let (asked, other) = (Client::of(&master), Client::of(&slave));
+    let (asked, other) = (RecordingClient::of(&master), RecordingClient::of(&slave));
     asked.create_topic("T", 1).await;
     asked.create_group("G").await;
     asked.produce("T", 0, "a", "").await;
@@ -247,7 +255,7 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
         let fields = change("G", &popped[0]);
         while other.call(code::ACK_MESSAGE, &fields).await.code != response_code::SUCCESS {}
     };
-    let acknowledged = tokio::time::timeout(PATIENCE, acknowledged);
+    let acknowledged = tokio::time::timeout(TIMEOUT, acknowledged);
     acknowledged.await.expect("nobody knows the master");
     let offsets = &master.state.metadata.offsets;
     assert_eq!(offsets.query("G", "T", 0), Some(1));
@@ -257,7 +265,7 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_survive_a_restart() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..4 {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
@@ -265,7 +273,7 @@ async fn leases_survive_a_restart() {
     let first = pop(&rig.admin, "G", "3", LONG).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
     let folder = rig.stop().await;
-    let rig = Rig::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
     // The consumer goes on with what it has, and nobody gets it a second time.
     acknowledge(&rig.admin, "G", &first[1]).await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["3"]);
@@ -281,7 +289,7 @@ async fn leases_survive_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_fails_too_often_is_a_dead_letter() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let group = r#"{"groupName":"G","retryMaxTimes":2}"#;
     let changed = rig
@@ -306,13 +314,13 @@ async fn a_message_that_fails_too_often_is_a_dead_letter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for body in ["a", "b"] {
         rig.admin.produce("T", 0, body, "").await;
     }
     let found = pop(&rig.admin, "G", "32", LONG).await;
-    let extended = async |message: &Message, time: &str| {
+    let extended = async |message: &PoppedMessage, time: &str| {
         let mut fields = change("G", message).to_vec();
         fields.push(("invisibleTime", time));
         let answer = rig
@@ -323,7 +331,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
         let (offset, queue) = (&message.offset, &message.queue);
         let (time, invisible, revive) =
             (field("popTime"), field("invisibleTime"), field("reviveQid"));
-        Message {
+        PoppedMessage {
             handle: format!("{offset} {time} {invisible} {revive} 0 broker-a {queue} {offset}"),
             ..message.clone()
         }
@@ -347,7 +355,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..40 {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
@@ -381,7 +389,7 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..4 {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
@@ -415,7 +423,7 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
 async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
     const CONSUMERS: usize = 8;
     const MESSAGES: usize = 400;
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let mut consumers = tokio::task::JoinSet::new();
     let left = Arc::new(AtomicU64::new(MESSAGES as u64));
@@ -455,7 +463,7 @@ async fn many_consumers_share_a_topic_and_none_gets_what_another_has() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     for n in 0..4 {
         rig.admin.produce("T", 0, &n.to_string(), "").await;
@@ -488,14 +496,14 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
         .await;
     let folder = rig.stop().await;
-    let rig = Rig::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
     assert_eq!(pop(&rig.admin, "G", "32", LONG).await.len(), 4);
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "x", "").await;
     let altered = |name: &str, value: &str| pop_request("G", "T", "1", "0").with_ext(name, value);
@@ -518,7 +526,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
         (&found.handle.replace("broker-a", "broker-b"), "T", "0", 0),
         ("0 1 60000 0 0 broker-a 0 0", "T", "0", 0),
     ] {
-        let message = Message {
+        let message = PoppedMessage {
             handle: handle.to_owned(),
             topic: topic.to_owned(),
             offset: offset.to_owned(),
@@ -536,7 +544,7 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_can_ask_before_they_pop() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let asked = |code, more: &[(&str, &str)]| {
         let fields = [("consumerGroup", "G"), ("topic", "T"), ("queueId", "0")];
@@ -572,7 +580,7 @@ async fn consumers_can_ask_before_they_pop() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_broker_says_who_pops() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.heartbeat(&consumer("c", "G", &["T"])).await;
     let assigned = async |topic: &str| {
@@ -607,9 +615,9 @@ async fn the_broker_says_who_pops() {
 
 /// A clock on which hours pass at once.
 #[derive(Default)]
-struct Leaps(AtomicU64);
+struct JumpingClock(AtomicU64);
 
-impl Clock for Leaps {
+impl Clock for JumpingClock {
     fn now_ms(&self) -> i64 {
         SystemClock.now_ms() + self.0.load(Ordering::SeqCst) as i64
     }
@@ -622,14 +630,14 @@ impl Clock for Leaps {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     let folder = tempfile::tempdir().unwrap();
-    let clock = Arc::new(Leaps::default());
+    let clock = Arc::new(JumpingClock::default());
     let mut config = small(folder.path());
     config.broker_name = "broker-a".to_owned();
     let settings = config.validate().unwrap();
     let same_clock = Arc::clone(&clock) as Arc<dyn Clock>;
     let broker = broker::Broker::start_with_clock(settings, same_clock);
     let broker = broker.await.unwrap();
-    let client = Client::of(&broker);
+    let client = RecordingClient::of(&broker);
     client.create_topic("T", 1).await;
     client.create_group("G").await;
     client.produce("T", 0, "popped", "").await;
@@ -644,7 +652,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
         .await;
     until("the retry for pulls", || {
         leap();
-        broker.state.leases.ring();
+        broker.state.leases.wake_reviver();
         end("%RETRY%G") == 1
     })
     .await;
@@ -655,7 +663,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
 
     // It stops without having handled the message, and the group pops again.
     client.remoting.shutdown().await;
-    let client = Client::of(&broker);
+    let client = RecordingClient::of(&broker);
     until("the consumer to be gone", || {
         broker.state.clients.consumers.group("G").is_none()
     })
@@ -664,7 +672,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     while again.is_empty() {
         let poll = pop(&client, "G", "1", "500").await;
         leap();
-        broker.state.leases.ring();
+        broker.state.leases.wake_reviver();
         again = poll;
     }
     assert_eq!((bodies(&again), again[0].times), (vec!["popped"], 1));
@@ -672,14 +680,14 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     broker.shutdown().await;
 }
 
-async fn create_again(rig: &Rig) {
+async fn create_again(rig: &TestCluster) {
     rig.admin
         .ok(code::DELETE_TOPIC_IN_BROKER, &[("topic", "T")])
         .await;
     rig.admin.create_topic("T", 2).await;
 }
 
-async fn produce_all(rig: &Rig, bodies: &[&str]) {
+async fn produce_all(rig: &TestCluster, bodies: &[&str]) {
     for body in bodies {
         rig.admin.produce("T", 0, body, "").await;
     }
@@ -695,7 +703,7 @@ async fn a_topic_that_is_created_again_is_popped_from_its_first_message() {
         create_again(&rig).await;
         produce_all(&rig, &["a", "b", "c"]).await;
         if restart {
-            rig = Rig::start_in(rig.stop().await, |_| {}).await;
+            rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
         }
         let new = pop(&rig.admin, "G", "32", LONG).await;
         assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");
@@ -724,7 +732,7 @@ async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_topics_are_deleted_with_their_topic_unless_another_group_has_the_same_one() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.create_group("H_T").await;
     produce_all(&rig, &["old"]).await;
@@ -751,9 +759,9 @@ async fn a_group_that_is_deleted_with_its_offsets_loses_its_leases() {
         let fields = [("groupName", "G"), ("cleanOffset", "true")];
         rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
         if restart {
-            rig = Rig::start_in(rig.stop().await, |_| {}).await;
+            rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
         }
-        rig.broker.state.leases.known().await;
+        rig.broker.state.leases.wait_loaded().await;
         assert_eq!(rig.broker.state.metadata.offsets.query("G", "T", 0), None);
         let new = pop(&rig.admin, "G", "32", LONG).await;
         assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");
@@ -787,7 +795,7 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let state = &rig.broker.state;
     produce_all(&rig, &["a"]).await;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use protocol::body::{HeartbeatData, ProducerData};
-use protocol::json::{self, KeyStyle};
+use protocol::json::{self, QueueKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::support::{Client, name_server, small, start, until};
+use crate::support::{TestClient, name_server, small, start, until};
 
 fn reply(to: &str, body: &str) -> RemotingCommand {
     let properties = format!("CORRELATION_ID\u{1}7\u{2}REPLY_TO_CLIENT\u{1}{to}\u{2}");
@@ -35,14 +35,14 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
         ..HeartbeatData::default()
     };
     RemotingCommand::request(request_code::HEART_BEAT)
-        .with_body(json::to_vec(&heartbeat, KeyStyle::Escaped))
+        .with_body(json::to_vec(&heartbeat, QueueKeyStyle::Escaped))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let (producer, consumer) = (Client::of(&broker), Client::of(&broker));
+    let (producer, consumer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer
         .client
         .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
@@ -72,7 +72,7 @@ async fn a_reply_finds_the_producer_through_any_master() {
     };
     let (knows, other) = (master("a").await, master("b").await);
 
-    let producer = Client::of(&knows);
+    let producer = TestClient::of(&knows);
     let received: Arc<Mutex<Vec<RemotingCommand>>> = Arc::default();
     let inbox = Arc::clone(&received);
     producer
@@ -85,7 +85,9 @@ async fn a_reply_finds_the_producer_through_any_master() {
     assert_eq!(producer.call(heartbeat).await.code, response_code::SUCCESS);
 
     for (broker, body) in [(&knows, "directly"), (&other, "passed on")] {
-        let answer = Client::of(broker).call(reply("10.0.0.1@asks", body)).await;
+        let answer = TestClient::of(broker)
+            .call(reply("10.0.0.1@asks", body))
+            .await;
         assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
         let pushed = received.lock().pop().unwrap();
         assert_eq!(pushed.code, request_code::PUSH_REPLY_MESSAGE_TO_CLIENT);
@@ -97,7 +99,7 @@ async fn a_reply_finds_the_producer_through_any_master() {
         let queue = broker.state.store.find_queue("test_REPLY_TOPIC", 0);
         assert_eq!(queue.unwrap().max_offset(), 1);
     }
-    let answer = Client::of(&other).call(reply("nobody", "")).await;
+    let answer = TestClient::of(&other).call(reply("nobody", "")).await;
     assert_eq!(answer.code, response_code::SYSTEM_ERROR);
     let remark = "push reply message fail, channel of <nobody> not found.";
     assert_eq!(answer.remark.as_deref(), Some(remark));

@@ -11,10 +11,10 @@ use protocol::{RemotingCommand, SerializeType, request_code};
 use remoting::{ClientConfig, RemotingClient};
 
 /// Limit of every wait. Only a failing test reaches it, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !reached() {
         assert!(Instant::now() < deadline, "waited in vain: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -54,12 +54,12 @@ pub(crate) async fn start(config: BrokerConfig) -> Arc<Broker> {
     Broker::start(config.validate().unwrap()).await.unwrap()
 }
 
-pub(crate) struct Client {
+pub(crate) struct TestClient {
     pub(crate) client: RemotingClient,
     pub(crate) address: String,
 }
 
-impl Client {
+impl TestClient {
     pub(crate) fn of(broker: &Broker) -> Self {
         Self::at(broker.state.node.listen_address(), SerializeType::Json)
     }
@@ -77,7 +77,7 @@ impl Client {
 
     pub(crate) async fn call(&self, command: RemotingCommand) -> RemotingCommand {
         self.client
-            .invoke(&self.address, command, PATIENCE)
+            .invoke(&self.address, command, TIMEOUT)
             .await
             .unwrap()
     }

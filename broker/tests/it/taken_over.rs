@@ -7,25 +7,25 @@ use broker::Broker;
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::support::{Client, message, pull, small, start};
+use crate::support::{TestClient, message, pull, small, start};
 
 fn write_config(store: &Path, file: &str, text: &str) {
     fs::create_dir_all(store.join("config")).unwrap();
     fs::write(store.join("config").join(file), text).unwrap();
 }
 
-async fn send(client: &Client, properties: &str, body: &[u8]) {
+async fn send(client: &TestClient, properties: &str, body: &[u8]) {
     let sent = client.call(message("T", 0, 1, properties, body)).await;
     assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
 }
 
-async fn body_at(client: &Client, offset: i64) -> Vec<u8> {
+async fn body_at(client: &TestClient, offset: i64) -> Vec<u8> {
     let answer = client.call(pull("G", "T", 0, offset, "*", 20_000)).await;
     let record = RecordView::parse(&answer.body).unwrap();
     record.body.to_vec()
 }
 
-async fn committed(client: &Client, topic: &str) -> Option<String> {
+async fn committed(client: &TestClient, topic: &str) -> Option<String> {
     let request = RemotingCommand::request(request_code::QUERY_CONSUMER_OFFSET)
         .with_ext("consumerGroup", "G")
         .with_ext("topic", topic)
@@ -43,7 +43,7 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
     let offsets = r#"{"offsetTable":{"T@G":{0:100},"%RETRY%G@G":{0:3}}}"#;
     write_config(folder.path(), "consumerOffset.json", offsets);
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("0"));
     assert_eq!(committed(&client, "%RETRY%G").await.as_deref(), Some("0"));
     send(&client, "DELAY\u{1}1\u{2}", b"first").await;
@@ -67,7 +67,7 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
             fs::remove_dir_all(folder).unwrap();
         }
         let broker = start(small(folder.path())).await;
-        let client = Client::of(&broker);
+        let client = TestClient::of(&broker);
         for (offset, body) in [(0, b"first"), (1, b"other")] {
             send(&client, in_a_moment, body).await;
             assert_eq!(body_at(&client, offset).await, body, "without {lost:?}");
@@ -80,7 +80,7 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
 async fn topics_whose_settings_were_lost_are_known_at_the_start() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    send(&Client::of(&broker), "", b"a").await;
+    send(&TestClient::of(&broker), "", b"a").await;
     assert_eq!(broker.state.topics_without_settings(), [""; 0]);
     broker.shutdown().await;
     for file in ["topics.json", "topics.json.bak"] {
@@ -96,13 +96,13 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
 async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for body in [b"a", b"b"] {
         send(&client, "", body).await;
     }
     broker.shutdown().await;
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for body in [b"c", b"d", b"e"] {
         send(&client, "", body).await;
     }
@@ -127,7 +127,7 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
 async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     send(&client, "", b"plain").await;
     send(&client, "DELAY\u{1}1\u{2}", b"delayed").await;
     assert_eq!(body_at(&client, 1).await, b"delayed");
@@ -140,7 +140,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     let offsets = r#"{"offsetTable":{"T@G":{0:100}}}"#;
     write_config(folder.path(), "consumerOffset.json", offsets);
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("2"));
     send(&client, "DELAY\u{1}1\u{2}", b"next").await;
     // Messages that were delivered before are not delivered again.
@@ -152,7 +152,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
 async fn topics_that_need_another_kind_of_storage_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let broker = start(small(folder.path())).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
         .with_ext("topic", "batches")
         .with_ext("readQueueNums", "1")

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use admin::Admin;
-use broker::config::Hidden;
+use admin::AdminClient;
+use broker::config::Redacted;
 use broker::{Broker, BrokerConfig};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::accounts::{client, create};
 use crate::ha::support::{master, points_at, slave};
-use crate::support::{Client, message, metric, pull, small, start, until};
+use crate::support::{TestClient, message, metric, pull, small, start, until};
 
 fn secured(config: BrokerConfig) -> BrokerConfig {
     let root = r#"{"username":"root","password":"first"}"#;
@@ -19,15 +19,15 @@ fn secured(config: BrokerConfig) -> BrokerConfig {
     BrokerConfig {
         authentication_enabled: true,
         authorization_enabled: true,
-        init_authentication_user: Hidden(root.to_owned()),
-        inner_client_authentication_credentials: Hidden(inner.to_owned()),
+        init_authentication_user: Redacted(root.to_owned()),
+        inner_client_authentication_credentials: Redacted(inner.to_owned()),
         ..config
     }
 }
 
-fn admin(broker: &Broker, user: &str, password: &str) -> (Admin, String) {
-    let Client { client, address } = client(broker, user, password);
-    (Admin::new(client, ""), address)
+fn admin(broker: &Broker, user: &str, password: &str) -> (AdminClient, String) {
+    let TestClient { client, address } = client(broker, user, password);
+    (AdminClient::new(client, ""), address)
 }
 
 fn user(name: &str, password: &str) -> UserInfo {
@@ -57,7 +57,7 @@ fn acl(name: &str, entries: &[(&str, &str, &str)]) -> AclInfo {
 }
 
 /// The reason of a refusal; empty if the request succeeded.
-async fn refusal(client: &Client, request: RemotingCommand) -> String {
+async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
     let answer = client.call(request).await;
     match answer.code {
         response_code::SUCCESS | response_code::PULL_NOT_FOUND => String::new(),
@@ -72,7 +72,7 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let config = || secured(small(folder.path()));
     let broker = start(config()).await;
     let send = |topic: &str| message(topic, 0, 1, "", b"body");
-    let unsigned = refusal(&Client::of(&broker), send("orders")).await;
+    let unsigned = refusal(&TestClient::of(&broker), send("orders")).await;
     assert!(unsigned.contains("is not signed"), "{unsigned}");
 
     let (root, at) = admin(&broker, "root", "first");

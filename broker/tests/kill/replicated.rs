@@ -8,25 +8,27 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use namesrv::NameServer;
 use remoting::client::RemotingClient;
 
-use crate::common::load::{Acknowledged, Found, Load, TOPIC, check, read_all};
+use crate::common::load::{
+    AcknowledgedMessages, FoundMessages, LoadGenerator, TOPIC, check, read_all,
+};
 use crate::common::process::{BrokerProcess, free_ports, name_server};
-use crate::common::{Draw, number, until};
+use crate::common::{Rng, number, until};
 
 const SENDERS: u64 = 8;
 /// Acknowledged messages before each kill.
 const ACKNOWLEDGED_BEFORE_KILL: u64 = 300;
 
-struct Node {
+struct TestBroker {
     conf: PathBuf,
     address: String,
     process: Option<BrokerProcess>,
 }
 
-impl Node {
+impl TestBroker {
     fn new(dir: &Path, name: &str, names: &NameServer, more: &str) -> Self {
         let port = free_ports(1)[0];
         let conf = dir.join(format!("{name}.conf"));
@@ -61,17 +63,17 @@ impl Node {
 async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let mut master = Node::new(
+    let mut master = TestBroker::new(
         dir.path(),
         "master",
         &names,
         "brokerRole=SYNC_MASTER\nslaveReadEnable=true\n",
     );
     let more = "brokerRole=SLAVE\nbrokerId=1\nslaveReadEnable=true\n";
-    let mut slave = Node::new(dir.path(), "slave", &names, more);
+    let mut slave = TestBroker::new(dir.path(), "slave", &names, more);
     master.start();
     slave.start();
-    let load = Load::start(std::slice::from_ref(&master.address), SENDERS);
+    let load = LoadGenerator::start(std::slice::from_ref(&master.address), SENDERS);
     for round in 0..6 {
         load.acknowledged(ACKNOWLEDGED_BEFORE_KILL + round * 37)
             .await;
@@ -92,7 +94,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
     load.acknowledged(ACKNOWLEDGED_BEFORE_KILL).await;
     println!("longest gap of a sender: {:?}", load.longest_gap());
     let acknowledged = load.stop().await;
-    let admin = Admin::new(RemotingClient::default(), "");
+    let admin = AdminClient::new(RemotingClient::default(), "");
     until("the slave has everything", async || {
         let status = admin.ha_status(&master.address).await.unwrap();
         status.ha_connection_info.iter().any(|c| c.diff == 0)
@@ -117,17 +119,17 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let seed = number("ROCKETCLUSTER_SEED").unwrap_or(now.unwrap().as_millis() as u64);
     println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Draw::new(seed);
+    let mut draw = Rng::new(seed);
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let more = "brokerRole=ASYNC_MASTER\nslaveReadEnable=true\n";
-    let mut master = Node::new(dir.path(), "master", &names, more);
+    let mut master = TestBroker::new(dir.path(), "master", &names, more);
     let more = "brokerRole=SLAVE\nbrokerId=1\nslaveReadEnable=true\n";
-    let mut slave = Node::new(dir.path(), "slave", &names, more);
+    let mut slave = TestBroker::new(dir.path(), "slave", &names, more);
     master.start();
     slave.start();
-    let load = Load::start(std::slice::from_ref(&master.address), SENDERS);
-    let admin = Admin::new(RemotingClient::default(), "");
+    let load = LoadGenerator::start(std::slice::from_ref(&master.address), SENDERS);
+    let admin = AdminClient::new(RemotingClient::default(), "");
     let address = slave.address.clone();
     let copied = async || {
         let info = admin.broker_runtime_info(&address).await.ok()?;
@@ -198,7 +200,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
 }
 
 /// Number of acknowledged messages that are missing. In each queue they must be the last ones.
-fn lost_tail(seen: &Acknowledged, found: &Found) -> usize {
+fn lost_tail(seen: &AcknowledgedMessages, found: &FoundMessages) -> usize {
     let mut lost = 0;
     for (body, (queue, offset)) in seen {
         if found.get(&(*queue, *offset)) != Some(body) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use remoting::client::RemotingClient;
 
-use crate::common::load::{CALL_LIMIT, Load, check, message, place, read_all};
+use crate::common::load::{CALL_LIMIT, LoadGenerator, check, message, place, read_all};
 use crate::common::process::{BrokerProcess, free_ports};
 use crate::common::until;
 
@@ -34,7 +34,7 @@ async fn storm(flush: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (conf, address) = conf_in(dir.path(), flush);
     let mut broker = BrokerProcess::start(&conf, None);
-    let load = Load::start(std::slice::from_ref(&address), SENDERS);
+    let load = LoadGenerator::start(std::slice::from_ref(&address), SENDERS);
     for round in 0..ROUNDS {
         load.acknowledged(ACKNOWLEDGED_BEFORE_KILL + round * 137)
             .await;

@@ -5,11 +5,11 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 
+mod harness;
 mod migration;
-mod original;
+mod mixed_replication;
 mod pops;
 mod requests;
-mod rig;
 mod users;
 
 use std::num::NonZero;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::rig::Scene;
+use crate::harness::MixedCluster;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
@@ -49,19 +49,19 @@ async fn run() {
     let mut scene = |name: &str| {
         number += 1;
         name.contains(&only)
-            .then(|| Scene::new(name, number, &jars))
+            .then(|| MixedCluster::new(name, number, &jars))
     };
     for version in ["4.9.7", "5.3.3"] {
         if let Some(scene) = scene(&format!("our slave follows a {version} master")) {
             scenarios.push((
                 scene.name.clone(),
-                in_turn(Box::pin(original::ours_follows(scene, version))),
+                in_turn(Box::pin(mixed_replication::ours_follows(scene, version))),
             ));
         }
         if let Some(scene) = scene(&format!("a {version} slave follows our master")) {
             scenarios.push((
                 scene.name.clone(),
-                in_turn(Box::pin(original::ours_leads(scene, version))),
+                in_turn(Box::pin(mixed_replication::ours_leads(scene, version))),
             ));
         }
     }

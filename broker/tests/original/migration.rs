@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use protocol::response_code;
 
-use crate::rig::*;
+use crate::harness::*;
 
 const VERSION: &str = "4.9.7";
 /// Version of Apache's tools.
@@ -35,7 +35,7 @@ fn documented(name: &str) -> String {
 
 /// The places of acknowledged messages, and the longest time without one.
 #[derive(Default)]
-struct Sent {
+struct ProducerProgress {
     /// By body: group, queue and offset.
     acknowledged: std::sync::Mutex<BTreeMap<String, (String, i32, i64)>>,
     longest_gap_ms: AtomicU32,
@@ -44,8 +44,8 @@ struct Sent {
 }
 
 /// A producer that updates its route for each message and uses the writable queues of brokers with a master.
-async fn produce(names: String, sent: Arc<Sent>) {
-    let admin = admin::Admin::new(remoting::client::RemotingClient::default(), names)
+async fn produce(names: String, sent: Arc<ProducerProgress>) {
+    let admin = admin::AdminClient::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
     let mut last = Instant::now();
     for n in 0.. {
@@ -96,14 +96,14 @@ async fn produce(names: String, sent: Arc<Sent>) {
 /// A consumer of the migrated group. It reads from the slave while there is no master, and commits its offsets to any
 /// broker that accepts them.
 #[derive(Default)]
-struct Read {
+struct ConsumerProgress {
     found: std::sync::Mutex<BTreeMap<(i32, i64), String>>,
     longest_silence_ms: AtomicU32,
     stop: AtomicBool,
 }
 
-async fn consume(names: String, read: Arc<Read>) {
-    let admin = admin::Admin::new(remoting::client::RemotingClient::default(), names)
+async fn consume(names: String, read: Arc<ConsumerProgress>) {
+    let admin = admin::AdminClient::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
     let mut next = [0_i64; QUEUES as usize];
     let mut last = Instant::now();
@@ -143,7 +143,7 @@ async fn consume(names: String, read: Arc<Read>) {
     }
 }
 
-pub(crate) async fn as_documented(scene: Scene) -> String {
+pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let home = scene.folder.path();
     let ha = |address: &str| {
@@ -221,13 +221,16 @@ pub(crate) async fn as_documented(scene: Scene) -> String {
         }
     };
 
-    let (sent, read) = (Arc::new(Sent::default()), Arc::new(Read::default()));
+    let (sent, read) = (
+        Arc::new(ProducerProgress::default()),
+        Arc::new(ConsumerProgress::default()),
+    );
     let list = names.address().to_string();
     let producer = tokio::spawn(produce(list.clone(), Arc::clone(&sent)));
     let consumer = tokio::spawn(consume(list, Arc::clone(&read)));
 
     follow("live-configure").await;
-    let stop = StopAtEnd(home.to_owned());
+    let stop = BrokerStopGuard(home.to_owned());
     follow("live-start").await;
     follow("live-catch-up").await;
     // This message is due after the migration.
@@ -309,9 +312,9 @@ pub(crate) async fn as_documented(scene: Scene) -> String {
 }
 
 /// Stops the broker that the commands of the page have started.
-struct StopAtEnd(std::path::PathBuf);
+struct BrokerStopGuard(std::path::PathBuf);
 
-impl Drop for StopAtEnd {
+impl Drop for BrokerStopGuard {
     fn drop(&mut self) {
         let pid = std::fs::read_to_string(self.0.join("broker.pid")).unwrap_or_default();
         let pid = pid

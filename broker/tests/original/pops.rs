@@ -6,7 +6,7 @@ use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::rig::*;
+use crate::harness::*;
 
 /// How long nobody else gets a popped message, in ms.
 const INVISIBLE: &str = "15000";
@@ -15,14 +15,14 @@ const MESSAGES: i32 = 120;
 const ORDERED: &str = "one-by-one";
 
 /// A popped message: the fields with which it is acknowledged.
-struct Popped {
+struct PoppedMessage {
     body: String,
     fields: [(&'static str, String); 5],
 }
 
-impl Scene {
+impl MixedCluster {
     /// Pops up to 32 messages, as Java's consumer does (upstream `MQClientAPIImpl.processPopResponse`).
-    async fn pop(&self, address: &str, group: &str) -> Vec<Popped> {
+    async fn pop(&self, address: &str, group: &str) -> Vec<PoppedMessage> {
         let fields = [
             ("consumerGroup", group),
             ("topic", TOPIC),
@@ -68,7 +68,7 @@ impl Scene {
             } else {
                 TOPIC.to_owned()
             };
-            Popped {
+            PoppedMessage {
                 body: String::from_utf8(record.body.to_vec()).unwrap(),
                 fields: [
                     ("consumerGroup", group.to_owned()),
@@ -82,7 +82,7 @@ impl Scene {
         popped.collect()
     }
 
-    async fn acknowledge(&self, address: &str, message: &Popped) {
+    async fn acknowledge(&self, address: &str, message: &PoppedMessage) {
         let fields = message
             .fields
             .each_ref()
@@ -129,7 +129,7 @@ fn now_ms() -> u128 {
 
 /// Consumers of Apache's broker have messages when ours takes over. Those that they have acknowledged do not come again,
 /// all others do. Then the same in the other direction.
-pub(crate) async fn taken_over(scene: Scene) -> String {
+pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let (theirs, ours) = (scene.java_address(), scene.our_address(30911));
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\n";

@@ -62,7 +62,7 @@ pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
 }
 
 /// A request of a user.
-pub(crate) struct Ask {
+pub(crate) struct UserRequest {
     /// Empty for nobody.
     pub(crate) user: &'static str,
     pub(crate) password: &'static str,
@@ -70,12 +70,12 @@ pub(crate) struct Ask {
 }
 
 /// Everything that is asked about one code.
-pub(crate) fn asks(request: i32) -> Vec<Ask> {
+pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
     let askers = ASKERS.into_iter();
     let by_name = askers.map(|(_, user, password, topic, group)| (user, password, topic, group));
     let by_action = ACTIONS.map(|action| (action, PASSWORD, "own", "own"));
     let all = by_name.chain(by_action);
-    all.map(|(user, password, topic, group)| Ask {
+    all.map(|(user, password, topic, group)| UserRequest {
         user,
         password,
         request: naming(request, topic, group),

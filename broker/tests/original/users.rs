@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use admin::Admin;
+use admin::AdminClient;
 use broker::processor::{SERVED_DIRECTLY, served};
 use futures::stream::{self, StreamExt as _};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, response_code};
 use remoting::Credentials;
 
+use crate::harness::*;
 use crate::requests::{self, ADMINISTRATOR, Ask, PASSWORD};
-use crate::rig::*;
 
 /// The decisions of Apache's broker. `RECORD=1 tests/clients/run.sh replication` writes them again.
 const RECORDED: &str = concat!(
@@ -24,7 +24,7 @@ const NO_ANSWER: Duration = Duration::from_secs(60);
 /// Number of requests at the same time.
 const AT_ONCE: usize = 16;
 
-fn as_user(admin: &Admin, user: &str, password: &str) -> Admin {
+fn as_user(admin: &AdminClient, user: &str, password: &str) -> AdminClient {
     let credentials = (!user.is_empty()).then(|| {
         Credentials {
             access_key: user.to_owned(),
@@ -94,7 +94,7 @@ fn is_refusal(answer: Option<&RemotingCommand>) -> bool {
     })
 }
 
-pub(crate) async fn recorded(scene: Scene) -> String {
+pub(crate) async fn recorded(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let (java, here) = (scene.java_address(), scene.our_address(30911));
     let ha = java.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;

@@ -1,12 +1,12 @@
 //! Typed functions for administrative requests to name servers and brokers, used by the operator and the command line.
 //! Each call sends a request and waits for its answer; nothing is cached.
 
-mod copies;
+mod copy_metadata;
+mod metadata;
 mod names;
-mod pages;
+mod paging;
 mod produce;
-mod settings;
-mod standing;
+mod roles;
 mod users;
 
 use std::borrow::Cow;
@@ -19,12 +19,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::Instrument as _;
 
+pub use self::metadata::{GROUP_TOPIC_PREFIXES, MetadataFields, MetadataKind};
 pub use self::names::*;
-use self::pages::{Next, Page, Pages};
-pub use self::produce::{Sent, TEMPLATE_TOPIC, publish_queues, send_to, unique_id};
-pub use self::settings::{Settings, TOPICS_OF_A_GROUP, Table};
-pub use self::standing::{Standing, combine, elect};
-pub use self::users::SignIn;
+use self::paging::{PageAssembler, PagingStep, TablePage};
+pub use self::produce::{SendResult, TEMPLATE_TOPIC, publish_queues, send_to, unique_id};
+pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
+pub use self::users::SignInOutcome;
 use config::properties::{self, Properties};
 use protocol::body::*;
 use protocol::compression::{DecompressError, decompress};
@@ -39,7 +39,7 @@ use remoting::signature::Credentials;
 
 /// Why a call has no result.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum AdminError {
     #[error(transparent)]
     Invoke(#[from] InvokeError),
     #[error("name server list {list:?} cannot be resolved: {source}")]
@@ -65,13 +65,13 @@ pub enum Error {
     Body {
         address: String,
         #[source]
-        source: json::Error,
+        source: json::JsonError,
     },
     #[error("answer of {address}: {source}")]
     Properties {
         address: String,
         #[source]
-        source: properties::ParseError,
+        source: properties::PropertiesParseError,
     },
     #[error("answer of {address}: {source}")]
     Record {
@@ -87,23 +87,23 @@ pub enum Error {
     Unsettled(&'static str, String),
 }
 
-impl Error {
+impl AdminError {
     /// The response code, if there was an answer.
     pub fn code(&self) -> Option<i32> {
         match self {
-            Error::Refused { code, .. } => Some(*code),
+            AdminError::Refused { code, .. } => Some(*code),
             _ => None,
         }
     }
 }
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T> = std::result::Result<T, AdminError>;
 
 /// Rows in one page of a table. This fits into a frame, however long the names are.
-const ROWS_OF_A_PAGE: usize = 2_000;
+const PAGE_SIZE: usize = 2_000;
 
 /// A table that brokers of 5.4 and later return in pages.
-struct Paged {
+struct PagedTableSpec {
     code: i32,
     what: &'static str,
     from: &'static str,
@@ -111,7 +111,7 @@ struct Paged {
     total: &'static str,
 }
 
-const TOPICS: Paged = Paged {
+const TOPICS: PagedTableSpec = PagedTableSpec {
     code: request_code::GET_ALL_TOPIC_CONFIG,
     what: "the topics",
     from: "topicSeq",
@@ -119,7 +119,7 @@ const TOPICS: Paged = Paged {
     total: "totalTopicNum",
 };
 
-const GROUPS: Paged = Paged {
+const GROUPS: PagedTableSpec = PagedTableSpec {
     code: request_code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
     what: "the consumer groups",
     from: "groupSeq",
@@ -141,7 +141,7 @@ pub struct ReportedConfig {
 
 /// A message in owned form, for tools.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct MessageExt {
     pub topic: String,
     pub queue_id: i32,
     pub queue_offset: i64,
@@ -160,7 +160,7 @@ pub struct Message {
     pub properties: BTreeMap<String, String>,
 }
 
-impl Message {
+impl MessageExt {
     /// The body, decompressed if necessary, and at most this many bytes of it.
     pub fn content(&self, most: u64) -> std::result::Result<Cow<'_, [u8]>, DecompressError> {
         if self.sys_flag & sys_flag::COMPRESSED == 0 {
@@ -171,7 +171,7 @@ impl Message {
     }
 }
 
-impl From<&RecordView<'_>> for Message {
+impl From<&RecordView<'_>> for MessageExt {
     fn from(record: &RecordView<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
@@ -199,13 +199,13 @@ impl From<&RecordView<'_>> for Message {
 
 /// A client for administrative requests. It is cheap to clone.
 #[derive(Clone)]
-pub struct Admin {
+pub struct AdminClient {
     client: RemotingClient,
     name_servers: String,
     timeout: Duration,
 }
 
-impl Admin {
+impl AdminClient {
     /// Limit of one call, the same as in mqadmin.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -244,12 +244,12 @@ impl Admin {
             .resolver()
             .resolve(&self.name_servers)
             .await
-            .map_err(|source| Error::Resolve {
+            .map_err(|source| AdminError::Resolve {
                 list: self.name_servers.clone(),
                 source,
             })?;
         if addresses.is_empty() {
-            return Err(Error::NoNameServer);
+            return Err(AdminError::NoNameServer);
         }
         Ok(addresses)
     }
@@ -273,7 +273,7 @@ impl Admin {
         if answer.is_success() {
             return Ok(answer);
         }
-        Err(Error::Refused {
+        Err(AdminError::Refused {
             address: address.to_owned(),
             code: answer.code,
             remark: answer.remark.unwrap_or_default(),
@@ -285,12 +285,12 @@ impl Admin {
         &self,
         request: RemotingCommand,
     ) -> Result<(String, RemotingCommand)> {
-        let mut last = Error::NoNameServer;
+        let mut last = AdminError::NoNameServer;
         for address in self.name_server_addresses().await? {
             let address = address.to_string();
             match self.call(&address, request.clone()).await {
                 Ok(answer) => return Ok((address, answer)),
-                Err(error @ Error::Invoke(_)) => last = error,
+                Err(error @ AdminError::Invoke(_)) => last = error,
                 Err(error) => return Err(error),
             }
         }
@@ -334,7 +334,7 @@ impl Admin {
     }
 
     /// The body of an answer that may have none.
-    async fn json_if_any<T: DeserializeOwned>(
+    async fn optional_json<T: DeserializeOwned>(
         &self,
         address: &str,
         request: RemotingCommand,
@@ -357,16 +357,16 @@ impl Admin {
 
     /// Reads a whole table page by page. Brokers without paging send it at once. Returns `None` if the table still has
     /// the version `known`.
-    async fn table<B: DeserializeOwned, T>(
+    async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
-        paged: &Paged,
+        paged: &PagedTableSpec,
         known: Option<DataVersion>,
         mut rows: impl FnMut(B) -> (DataVersion, BTreeMap<String, T>),
     ) -> Result<Option<(DataVersion, BTreeMap<String, T>)>> {
-        let mut pages = Pages::default();
+        let mut pages = PageAssembler::default();
         // To compare only the version, one row is enough.
-        let (mut from, mut most) = (0, if known.is_some() { 1 } else { ROWS_OF_A_PAGE });
+        let (mut from, mut most) = (0, if known.is_some() { 1 } else { PAGE_SIZE });
         loop {
             let version = pages
                 .version()
@@ -380,21 +380,23 @@ impl Admin {
             if Some(version) == known {
                 return Ok(None);
             }
-            let next = pages.add(Page {
+            let next = pages.add(TablePage {
                 version,
                 rows,
                 total: answer.ext(paged.total).and_then(|total| total.parse().ok()),
             });
-            most = ROWS_OF_A_PAGE;
+            most = PAGE_SIZE;
             match next {
-                Next::From(next) => from = next,
-                Next::GiveUp => return Err(Error::Unsettled(paged.what, broker.to_owned())),
-                Next::Done => return Ok(Some(pages.into_rows())),
+                PagingStep::From(next) => from = next,
+                PagingStep::GiveUp => {
+                    return Err(AdminError::Unsettled(paged.what, broker.to_owned()));
+                }
+                PagingStep::Done => return Ok(Some(pages.into_rows())),
             }
         }
     }
 
-    async fn done(&self, address: &str, request: RemotingCommand) -> Result<()> {
+    async fn call_unit(&self, address: &str, request: RemotingCommand) -> Result<()> {
         self.call(address, request).await.map(drop)
     }
 }
@@ -404,7 +406,7 @@ fn request(code: i32, header: &impl Serialize) -> RemotingCommand {
 }
 
 fn header<T: DeserializeOwned>(address: &str, answer: &RemotingCommand) -> Result<T> {
-    answer.header().map_err(|source| Error::Header {
+    answer.header().map_err(|source| AdminError::Header {
         address: address.to_owned(),
         source,
     })
@@ -417,14 +419,14 @@ fn body<T: DeserializeOwned>(address: &str, answer: &RemotingCommand) -> Result<
     } else {
         &answer.body
     };
-    json::from_slice(text).map_err(|source| Error::Body {
+    json::from_slice(text).map_err(|source| AdminError::Body {
         address: address.to_owned(),
         source,
     })
 }
 
-fn properties_of(address: &str, answer: &RemotingCommand) -> Result<BTreeMap<String, String>> {
-    let parsed = Properties::parse(&answer.body).map_err(|source| Error::Properties {
+fn parse_properties(address: &str, answer: &RemotingCommand) -> Result<BTreeMap<String, String>> {
+    let parsed = Properties::parse(&answer.body).map_err(|source| AdminError::Properties {
         address: address.to_owned(),
         source,
     })?;
@@ -442,12 +444,12 @@ fn properties_text(changes: &BTreeMap<String, String>) -> String {
     )
 }
 
-fn messages(address: &str, answer: &RemotingCommand) -> Result<Vec<Message>> {
+fn messages(address: &str, answer: &RemotingCommand) -> Result<Vec<MessageExt>> {
     records(&answer.body)
         .map(|record| {
             record
-                .map(|record| Message::from(&record))
-                .map_err(|source| Error::Record {
+                .map(|record| MessageExt::from(&record))
+                .map_err(|source| AdminError::Record {
                     address: address.to_owned(),
                     source,
                 })
@@ -456,7 +458,7 @@ fn messages(address: &str, answer: &RemotingCommand) -> Result<Vec<Message>> {
 }
 
 /// Requests to name servers.
-impl Admin {
+impl AdminClient {
     pub async fn cluster_info(&self) -> Result<ClusterInfo> {
         self.name_server_json(RemotingCommand::request(
             request_code::GET_BROKER_CLUSTER_INFO,
@@ -533,7 +535,7 @@ impl Admin {
             key: key.to_owned(),
             value: value.to_owned(),
         };
-        self.done(name_server, request(request_code::PUT_KV_CONFIG, &header))
+        self.call_unit(name_server, request(request_code::PUT_KV_CONFIG, &header))
             .await
     }
 
@@ -573,7 +575,7 @@ impl Admin {
             namespace: namespace.to_owned(),
             key: key.to_owned(),
         };
-        self.done(
+        self.call_unit(
             name_server,
             request(request_code::DELETE_KV_CONFIG, &header),
         )
@@ -685,7 +687,7 @@ impl Admin {
                 RemotingCommand::request(request_code::GET_NAMESRV_CONFIG),
             )
             .await?;
-        properties_of(name_server, &answer)
+        parse_properties(name_server, &answer)
     }
 
     pub async fn update_name_server_config(
@@ -695,12 +697,12 @@ impl Admin {
     ) -> Result<()> {
         let request = RemotingCommand::request(request_code::UPDATE_NAMESRV_CONFIG)
             .with_body(properties_text(changes));
-        self.done(name_server, request).await
+        self.call_unit(name_server, request).await
     }
 }
 
 /// Requests to one broker: configuration and state.
-impl Admin {
+impl AdminClient {
     pub async fn broker_runtime_info(&self, broker: &str) -> Result<BTreeMap<String, String>> {
         let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
         Ok(self.json::<KVTable>(broker, request).await?.table)
@@ -724,7 +726,7 @@ impl Admin {
             .await?;
         let header: GetBrokerConfigResponseHeader = header(broker, &answer)?;
         Ok(ReportedConfig {
-            values: properties_of(broker, &answer)?,
+            values: parse_properties(broker, &answer)?,
             config_hash: header.config_hash,
             version: header.version,
             remark: answer.remark,
@@ -771,7 +773,7 @@ impl Admin {
         let header = DLedgerTransferLeadershipRequestHeader {
             target_id: target.map(str::to_owned),
         };
-        self.done(
+        self.call_unit(
             leader,
             request(request_code::DLEDGER_TRANSFER_LEADERSHIP, &header),
         )
@@ -786,14 +788,14 @@ impl Admin {
             id: id.to_owned(),
             address: address.to_owned(),
         };
-        self.done(leader, request(request_code::DLEDGER_ADD_MEMBER, &header))
+        self.call_unit(leader, request(request_code::DLEDGER_ADD_MEMBER, &header))
             .await
     }
 
     /// Asks the leader to remove a member other than itself. It also succeeds if the member is not in the group.
     pub async fn dledger_remove_member(&self, leader: &str, id: &str) -> Result<()> {
         let header = DLedgerRemoveMemberRequestHeader { id: id.to_owned() };
-        self.done(
+        self.call_unit(
             leader,
             request(request_code::DLEDGER_REMOVE_MEMBER, &header),
         )
@@ -843,7 +845,7 @@ impl Admin {
     }
 
     pub async fn clean_expired_consume_queue(&self, broker: &str) -> Result<()> {
-        self.done(
+        self.call_unit(
             broker,
             RemotingCommand::request(request_code::CLEAN_EXPIRED_CONSUMEQUEUE),
         )
@@ -851,7 +853,7 @@ impl Admin {
     }
 
     pub async fn clean_unused_topic(&self, broker: &str) -> Result<()> {
-        self.done(
+        self.call_unit(
             broker,
             RemotingCommand::request(request_code::CLEAN_UNUSED_TOPIC),
         )
@@ -859,7 +861,7 @@ impl Admin {
     }
 
     pub async fn delete_expired_commit_log(&self, broker: &str) -> Result<()> {
-        self.done(
+        self.call_unit(
             broker,
             RemotingCommand::request(request_code::DELETE_EXPIRED_COMMITLOG),
         )
@@ -868,7 +870,7 @@ impl Admin {
 }
 
 /// Requests to one broker: topics and groups.
-impl Admin {
+impl AdminClient {
     pub async fn create_topic(&self, broker: &str, topic: &TopicConfig) -> Result<()> {
         let attributes: Vec<String> = topic
             .attributes
@@ -880,7 +882,7 @@ impl Admin {
             .await
     }
 
-    /// Like [`Admin::create_topic`], with changes of attributes as the protocol has them: `+key=value,-key`.
+    /// Like [`AdminClient::create_topic`], with changes of attributes as the protocol has them: `+key=value,-key`.
     pub async fn change_topic(
         &self,
         broker: &str,
@@ -899,7 +901,7 @@ impl Admin {
             attributes: attributes.map(str::to_owned),
             force: None,
         };
-        self.done(
+        self.call_unit(
             broker,
             request(request_code::UPDATE_AND_CREATE_TOPIC, &header),
         )
@@ -913,14 +915,14 @@ impl Admin {
     ) -> Result<()> {
         let request =
             RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC_LIST).json_body(topics);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     pub async fn delete_topic_in_broker(&self, broker: &str, topic: &str) -> Result<()> {
         let header = DeleteTopicRequestHeader {
             topic: topic.to_owned(),
         };
-        self.done(
+        self.call_unit(
             broker,
             request(request_code::DELETE_TOPIC_IN_BROKER, &header),
         )
@@ -939,7 +941,7 @@ impl Admin {
         known: Option<DataVersion>,
     ) -> Result<Option<TopicConfigSerializeWrapper>> {
         let rows = |page: TopicConfigSerializeWrapper| (page.data_version, page.topic_config_table);
-        let table = self.table(broker, &TOPICS, known, rows).await?;
+        let table = self.fetch_paged_table(broker, &TOPICS, known, rows).await?;
         Ok(table.map(
             |(data_version, topic_config_table)| TopicConfigSerializeWrapper {
                 data_version,
@@ -1014,7 +1016,7 @@ impl Admin {
     ) -> Result<()> {
         let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
             .json_body(group);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     /// Decides whether a group consumes a topic with pulls or with pops.
@@ -1025,7 +1027,7 @@ impl Admin {
     ) -> Result<()> {
         let request =
             RemotingCommand::request(request_code::SET_MESSAGE_REQUEST_MODE).json_body(mode);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     pub async fn create_subscription_groups(
@@ -1036,7 +1038,7 @@ impl Admin {
         let request =
             RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST)
                 .json_body(groups);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     /// The configuration of one group; `None` if the broker does not have the group. This reads all groups, because
@@ -1061,7 +1063,7 @@ impl Admin {
             clean_offset: Some(clean_offset),
             remove_offset: Some(clean_offset),
         };
-        self.done(
+        self.call_unit(
             broker,
             request(request_code::DELETE_SUBSCRIPTIONGROUP, &header),
         )
@@ -1087,7 +1089,7 @@ impl Admin {
             forbidden.1.extend(page.forbidden_table);
             (page.data_version, page.subscription_group_table)
         };
-        let table = self.table(broker, &GROUPS, known, rows).await?;
+        let table = self.fetch_paged_table(broker, &GROUPS, known, rows).await?;
         Ok(table.map(
             |(data_version, subscription_group_table)| SubscriptionGroupWrapper {
                 data_version,
@@ -1165,7 +1167,7 @@ impl Admin {
 }
 
 /// Requests to one broker: offsets and messages.
-impl Admin {
+impl AdminClient {
     pub async fn max_offset(&self, broker: &str, topic: &str, queue_id: i32) -> Result<i64> {
         let header = GetMaxOffsetRequestHeader {
             topic: topic.to_owned(),
@@ -1244,7 +1246,7 @@ impl Admin {
             queue_id,
             commit_offset,
         };
-        self.done(
+        self.call_unit(
             broker,
             request(request_code::UPDATE_CONSUMER_OFFSET, &header),
         )
@@ -1270,7 +1272,7 @@ impl Admin {
         };
         let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
         request.language = LanguageCode::Java;
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     /// Sends a stored message to a member of a group, which consumes it at once.
@@ -1279,7 +1281,7 @@ impl Admin {
         broker: &str,
         group: &str,
         client_id: &str,
-        message: &Message,
+        message: &MessageExt,
         broker_name: &str,
     ) -> Result<ConsumeMessageDirectlyResult> {
         let header = ConsumeMessageDirectlyResultRequestHeader {
@@ -1359,12 +1361,12 @@ impl Admin {
             topic: topic.map(str::to_owned),
             offline: Some(offline),
         };
-        self.done(broker, request(request_code::CLONE_GROUP_OFFSET, &header))
+        self.call_unit(broker, request(request_code::CLONE_GROUP_OFFSET, &header))
             .await
     }
 
     /// The message at a position of the log.
-    pub async fn view_message(&self, broker: &str, offset: i64) -> Result<Option<Message>> {
+    pub async fn view_message(&self, broker: &str, offset: i64) -> Result<Option<MessageExt>> {
         let header = ViewMessageRequestHeader {
             topic: None,
             offset,
@@ -1384,7 +1386,7 @@ impl Admin {
         max: i32,
         between_ms: (i64, i64),
         unique: bool,
-    ) -> Result<Vec<Message>> {
+    ) -> Result<Vec<MessageExt>> {
         let header = QueryMessageRequestHeader {
             topic: topic.to_owned(),
             key: key.to_owned(),
@@ -1400,7 +1402,7 @@ impl Admin {
             return Ok(Vec::new());
         }
         if !answer.is_success() {
-            return Err(Error::Refused {
+            return Err(AdminError::Refused {
                 address: broker.to_owned(),
                 code: answer.code,
                 remark: answer.remark.unwrap_or_default(),
@@ -1453,7 +1455,7 @@ impl Admin {
         queue_id: i32,
         queue_offset: i64,
         max: i32,
-    ) -> Result<(Vec<Message>, PullMessageResponseHeader)> {
+    ) -> Result<(Vec<MessageExt>, PullMessageResponseHeader)> {
         let request_header = PullMessageRequestHeader {
             consumer_group: TOOLS_GROUP.to_owned(),
             topic: topic.to_owned(),
@@ -1475,7 +1477,7 @@ impl Admin {
             | response_code::PULL_OFFSET_MOVED => {
                 Ok((messages(broker, &answer)?, header(broker, &answer)?))
             }
-            code => Err(Error::Refused {
+            code => Err(AdminError::Refused {
                 address: broker.to_owned(),
                 code,
                 remark: answer.remark.unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Message;
+use super::MessageExt;
 use protocol::body::{
     BrokerData, ConsumeStats, ConsumeType, ConsumerConnection, OffsetWrapper, PERM_READ,
     PERM_WRITE, TopicRouteData,
@@ -28,7 +28,7 @@ pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, Strin
 }
 
 /// An address for a broker name of a route: the master's, or else that of any replica.
-pub fn reachable(route: &TopicRouteData, broker_name: &str) -> Option<String> {
+pub fn select_broker_addr(route: &TopicRouteData, broker_name: &str) -> Option<String> {
     let mut brokers = route.broker_datas.iter();
     address_of(brokers.find(|data| data.broker_name == broker_name)?)
 }
@@ -85,14 +85,14 @@ pub fn perm_text(perm: i32) -> String {
 }
 
 /// The number of messages that a group has not consumed yet.
-pub fn behind(stats: &ConsumeStats) -> i64 {
+pub fn consumer_lag(stats: &ConsumeStats) -> i64 {
     stats.offset_table.values().map(OffsetWrapper::lag).sum()
 }
 
 /// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`). `brokers`: the broker
 /// that has stored the message, with its group. `members` and `stats`: what brokers know of the group.
 pub fn track_type(
-    message: &Message,
+    message: &MessageExt,
     brokers: &[&str],
     members: &ConsumerConnection,
     stats: &ConsumeStats,

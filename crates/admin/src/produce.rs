@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{Admin, Error, MASTER_ID, Result, header};
+use super::{AdminClient, AdminError, MASTER_ID, Result, header};
 use protocol::body::{MessageQueue, PERM_INHERIT, PERM_WRITE, TopicRouteData};
 use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
 use protocol::message::java_string_hash;
@@ -24,20 +24,20 @@ fn now_ms() -> i64 {
 }
 
 /// A message that was stored, although a flush or a slave may have been late.
-pub struct Sent {
+pub struct SendResult {
     pub status: &'static str,
     pub stored: SendMessageResponseHeader,
 }
 
 /// Sends one message to one queue. `properties` has the format of the protocol.
 pub async fn send_to(
-    admin: &Admin,
+    admin: &AdminClient,
     group: &str,
     queue: &MessageQueue,
     address: &str,
     properties: &[u8],
     body: &[u8],
-) -> Result<Sent> {
+) -> Result<SendResult> {
     let request_header = SendMessageRequestHeader {
         producer_group: group.to_owned(),
         topic: queue.topic.clone(),
@@ -61,14 +61,14 @@ pub async fn send_to(
         | response_code::FLUSH_SLAVE_TIMEOUT
         | response_code::SLAVE_NOT_AVAILABLE => response_code::name(answer.code),
         code => {
-            return Err(Error::Refused {
+            return Err(AdminError::Refused {
                 address: address.to_owned(),
                 code,
                 remark: answer.remark.unwrap_or_default(),
             });
         }
     };
-    Ok(Sent {
+    Ok(SendResult {
         status,
         stored: header(address, &answer)?,
     })
@@ -103,7 +103,7 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
         // The template topic has more queues than a topic created from it.
         for id in 0..data.write_queue_nums.clamp(
             0,
-            if topic_of(route) {
+            if is_existing_topic(route) {
                 i32::MAX
             } else {
                 DEFAULT_QUEUES
@@ -119,6 +119,6 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
 }
 
 /// Whether this is the route of an existing topic. Only the template topic has the inherit bit in its permission.
-fn topic_of(route: &TopicRouteData) -> bool {
+fn is_existing_topic(route: &TopicRouteData) -> bool {
     route.queue_datas.iter().all(|q| q.perm & PERM_INHERIT == 0)
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::{Admin, Error, Result};
+use super::{AdminClient, AdminError, Result};
 use protocol::body::{AclInfo, HeartbeatData, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::signature::Credentials;
 
 /// What a broker says about a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SignIn {
+pub enum SignInOutcome {
     /// Name and secret are right.
     Known,
     /// Name or secret is wrong, or the user is disabled.
@@ -18,28 +18,31 @@ pub enum SignIn {
     Unchecked,
 }
 
-fn about(request: i32, user: &UserInfo) -> RemotingCommand {
+fn user_request(request: i32, user: &UserInfo) -> RemotingCommand {
     RemotingCommand::request(request)
         .with_ext("username", &user.username)
         .json_body(user)
 }
 
 /// Adds a field if it has a value: Java's brokers read an empty one as a name.
-fn with(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
+fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
     match value {
         "" => request,
         value => request.with_ext(name, value),
     }
 }
 
-impl Admin {
+impl AdminClient {
     /// Whether a broker knows this user.
-    pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<SignIn> {
+    pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<SignInOutcome> {
         let wrong = Credentials {
             secret_key: format!("{}-", user.secret_key),
             ..user.clone()
         };
-        for (credentials, if_refused) in [(user, SignIn::Refused), (wrong, SignIn::Known)] {
+        for (credentials, if_refused) in [
+            (user, SignInOutcome::Refused),
+            (wrong, SignInOutcome::Known),
+        ] {
             // A heartbeat without groups needs a user, but no permission, and it changes nothing.
             let request =
                 RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
@@ -47,49 +50,51 @@ impl Admin {
             match client.call(broker, request).await {
                 Ok(_) => {}
                 // Apache's 4.9 has the second code for all that its access control refuses.
-                Err(Error::Refused {
+                Err(AdminError::Refused {
                     code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
                     ..
                 }) => return Ok(if_refused),
                 Err(error) => return Err(error),
             }
         }
-        Ok(SignIn::Unchecked)
+        Ok(SignInOutcome::Unchecked)
     }
 
     /// Creates a user.
     pub async fn create_user(&self, broker: &str, user: &UserInfo) -> Result<()> {
-        self.done(broker, about(code::AUTH_CREATE_USER, user)).await
+        self.call_unit(broker, user_request(code::AUTH_CREATE_USER, user))
+            .await
     }
 
     /// Changes the given fields of a user.
     pub async fn update_user(&self, broker: &str, user: &UserInfo) -> Result<()> {
-        self.done(broker, about(code::AUTH_UPDATE_USER, user)).await
+        self.call_unit(broker, user_request(code::AUTH_UPDATE_USER, user))
+            .await
     }
 
     /// Deletes a user with all permissions.
     pub async fn delete_user(&self, broker: &str, name: &str) -> Result<()> {
         let request = RemotingCommand::request(code::AUTH_DELETE_USER).with_ext("username", name);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     /// The user with this name, if there is one.
     pub async fn user(&self, broker: &str, name: &str) -> Result<Option<UserInfo>> {
         let request = RemotingCommand::request(code::AUTH_GET_USER).with_ext("username", name);
-        self.json_if_any(broker, request).await
+        self.optional_json(broker, request).await
     }
 
     /// The users with this text in their names.
     pub async fn users(&self, broker: &str, filter: &str) -> Result<Vec<UserInfo>> {
         let request = RemotingCommand::request(code::AUTH_LIST_USER);
-        let found = self.json_if_any(broker, with(request, "filter", filter));
+        let found = self.optional_json(broker, with_optional_field(request, "filter", filter));
         Ok(found.await?.unwrap_or_default())
     }
 
     /// Creates a user as on another broker, or changes it to be the same. Permissions are not copied.
     pub async fn copy_user(&self, to: &str, user: &UserInfo) -> Result<()> {
         if user.password.is_none() {
-            return Err(Error::HiddenPassword(user.username.clone()));
+            return Err(AdminError::HiddenPassword(user.username.clone()));
         }
         if self.user(to, &user.username).await?.is_none() {
             self.create_user(to, user).await?;
@@ -123,15 +128,15 @@ impl Admin {
         let request = RemotingCommand::request(code::AUTH_CREATE_ACL)
             .with_ext("subject", subject)
             .json_body(acl);
-        self.done(broker, request).await
+        self.call_unit(broker, request).await
     }
 
     /// Deletes the permission for a resource, or all of the subject.
     pub async fn revoke(&self, broker: &str, subject: &str, resource: Option<&str>) -> Result<()> {
         let request = RemotingCommand::request(code::AUTH_DELETE_ACL).with_ext("subject", subject);
-        self.done(
+        self.call_unit(
             broker,
-            with(request, "resource", resource.unwrap_or_default()),
+            with_optional_field(request, "resource", resource.unwrap_or_default()),
         )
         .await
     }
@@ -139,14 +144,17 @@ impl Admin {
     /// The permissions of a subject such as `User:billing`, if there are any.
     pub async fn acl(&self, broker: &str, subject: &str) -> Result<Option<AclInfo>> {
         let request = RemotingCommand::request(code::AUTH_GET_ACL).with_ext("subject", subject);
-        self.json_if_any(broker, request).await
+        self.optional_json(broker, request).await
     }
 
     /// The permissions with these texts in subject and resource.
     pub async fn acls(&self, broker: &str, subject: &str, resource: &str) -> Result<Vec<AclInfo>> {
         let request = RemotingCommand::request(code::AUTH_LIST_ACL);
-        let request = with(request, "subjectFilter", subject);
-        let found = self.json_if_any(broker, with(request, "resourceFilter", resource));
+        let request = with_optional_field(request, "subjectFilter", subject);
+        let found = self.optional_json(
+            broker,
+            with_optional_field(request, "resourceFilter", resource),
+        );
         Ok(found.await?.unwrap_or_default())
     }
 }

@@ -1,6 +1,6 @@
 //! Configuration in the forms that Apache RocketMQ's servers accept: [`properties`] files, command
-//! lines ([`start_line`]) and Java [`system_properties`].
+//! lines ([`jvm_args`]) and Java [`system_properties`].
 
+pub mod jvm_args;
 pub mod properties;
-pub mod start_line;
 pub mod system_properties;

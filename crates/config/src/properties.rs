@@ -19,7 +19,7 @@ pub struct Property {
 /// The text cannot be read at all. Java fails with the same text, too.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
-pub struct ParseError {
+pub struct PropertiesParseError {
     pub line: usize,
     pub reason: &'static str,
 }
@@ -31,7 +31,7 @@ pub struct Properties {
 }
 
 impl Properties {
-    pub fn parse(bytes: &[u8]) -> Result<Self, ParseError> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, PropertiesParseError> {
         let text = match std::str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
             Err(_) => bytes.iter().map(|&b| char::from(b)).collect(),
@@ -86,7 +86,7 @@ fn ends_with_odd_backslashes(line: &str) -> bool {
     line.bytes().rev().take_while(|&b| b == b'\\').count() % 2 == 1
 }
 
-fn split(logical: &str, line: usize) -> Result<Property, ParseError> {
+fn split(logical: &str, line: usize) -> Result<Property, PropertiesParseError> {
     let mut key_end = logical.len();
     let mut escaped = false;
     for (at, c) in logical.char_indices() {
@@ -112,7 +112,7 @@ fn split(logical: &str, line: usize) -> Result<Property, ParseError> {
     })
 }
 
-fn unescape(text: &str, line: usize) -> Result<String, ParseError> {
+fn unescape(text: &str, line: usize) -> Result<String, PropertiesParseError> {
     if !text.contains('\\') {
         return Ok(text.to_owned());
     }
@@ -131,7 +131,7 @@ fn unescape(text: &str, line: usize) -> Result<String, ParseError> {
                     let unit = (digits.len() == 4)
                         .then(|| u16::from_str_radix(&digits, 16).ok())
                         .flatten();
-                    units.push(unit.ok_or(ParseError {
+                    units.push(unit.ok_or(PropertiesParseError {
                         line,
                         reason: "\\u is not followed by four hexadecimal digits",
                     })?);
@@ -210,7 +210,7 @@ pub fn config_hash(file: &[u8]) -> String {
 }
 
 /// The known key that is most similar to `key`, for "did you mean"; `None` if none is similar.
-pub fn nearest<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn suggest_key<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let wanted = key.to_ascii_lowercase();
     let limit = (wanted.len() / 3).clamp(1, 4);
     known
@@ -338,14 +338,14 @@ mod tests {
     #[test]
     fn nearest_and_environment_names() {
         assert_eq!(
-            nearest("listenport", ["listenPort", "bindAddress"]),
+            suggest_key("listenport", ["listenPort", "bindAddress"]),
             Some("listenPort")
         );
         assert_eq!(
-            nearest("bindAdress", ["listenPort", "bindAddress"]),
+            suggest_key("bindAdress", ["listenPort", "bindAddress"]),
             Some("bindAddress")
         );
-        assert_eq!(nearest("zzz", ["listenPort", "bindAddress"]), None);
+        assert_eq!(suggest_key("zzz", ["listenPort", "bindAddress"]), None);
         assert_eq!(environment_name("bindAddress"), "ROCKETMQ_BIND_ADDRESS");
         assert_eq!(environment_name("brokerIP1"), "ROCKETMQ_BROKER_IP1");
         assert_eq!(

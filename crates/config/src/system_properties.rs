@@ -45,7 +45,7 @@ const TLS_PREFIX: &str = "tls.";
 
 /// JVM options that cannot be read, and so might hide a property that must take effect.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
+pub enum JvmOptionsError {
     #[error("{0} has a quote that is not closed")]
     Quote(&'static str),
     #[error(
@@ -67,12 +67,14 @@ impl SystemProperties {
     /// See [`Error`].
     pub fn from_environment(
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Self, Vec<String>), Error> {
+    ) -> Result<(Self, Vec<String>), JvmOptionsError> {
         let mut properties = Self::default();
         let mut warnings = Vec::new();
         for name in VARIABLES {
             let mut ignored = Vec::new();
-            for option in split(&variable(name).unwrap_or_default()).ok_or(Error::Quote(name))? {
+            for option in
+                split(&variable(name).unwrap_or_default()).ok_or(JvmOptionsError::Quote(name))?
+            {
                 if !properties.add(name, &option)? {
                     // Without the value, which may be a password.
                     ignored.extend(option.split('=').next().map(str::to_owned));
@@ -89,9 +91,13 @@ impl SystemProperties {
     }
 
     /// Takes one JVM option. Returns whether it has a meaning here.
-    pub(crate) fn add(&mut self, source: &'static str, option: &str) -> Result<bool, Error> {
+    pub(crate) fn add(
+        &mut self,
+        source: &'static str,
+        option: &str,
+    ) -> Result<bool, JvmOptionsError> {
         if option.starts_with('@') || option.starts_with("-XX:VMOptionsFile=") {
-            return Err(Error::OptionsFile(source, option.to_owned()));
+            return Err(JvmOptionsError::OptionsFile(source, option.to_owned()));
         }
         let Some(property) = option.strip_prefix("-D") else {
             return Ok(false);
@@ -175,7 +181,9 @@ pub(crate) fn split_options(word: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    fn read(variables: &[(&str, &str)]) -> Result<(SystemProperties, Vec<String>), Error> {
+    fn read(
+        variables: &[(&str, &str)],
+    ) -> Result<(SystemProperties, Vec<String>), JvmOptionsError> {
         let variables = BTreeMap::from_iter(variables.iter().copied());
         SystemProperties::from_environment(|name| {
             variables.get(name).map(|text| (*text).to_owned())

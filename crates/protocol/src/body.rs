@@ -174,7 +174,7 @@ impl MessageQueue {
 }
 
 /// A map with message queues as keys. In JSON the keys are objects, or strings that contain an object, see
-/// [`json::KeyStyle`].
+/// [`json::QueueKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageQueueMap<V>(pub BTreeMap<MessageQueue, V>);
 
@@ -225,9 +225,9 @@ impl<V: Serialize> Serialize for MessageQueueMap<V> {
 
 impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Entries<V>(std::marker::PhantomData<V>);
+        struct MessageQueueMapVisitor<V>(std::marker::PhantomData<V>);
 
-        impl<'de, V: Deserialize<'de>> Visitor<'de> for Entries<V> {
+        impl<'de, V: Deserialize<'de>> Visitor<'de> for MessageQueueMapVisitor<V> {
             type Value = MessageQueueMap<V>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -245,7 +245,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
             }
         }
 
-        deserializer.deserialize_map(Entries(std::marker::PhantomData))
+        deserializer.deserialize_map(MessageQueueMapVisitor(std::marker::PhantomData))
     }
 }
 
@@ -473,7 +473,7 @@ const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
     /// Reads a registration body in any of its forms. `version` is that of the request.
-    pub fn decode(body: &[u8], compressed: bool, version: i32) -> Result<Self, json::Error> {
+    pub fn decode(body: &[u8], compressed: bool, version: i32) -> Result<Self, json::JsonError> {
         if version < VERSION_REGISTER_BODY {
             return Ok(Self {
                 filter_server_list: Vec::new(),
@@ -488,12 +488,12 @@ impl RegisterBrokerBody {
             .take(MAX_INFLATED_REGISTRATION)
             .read_to_end(&mut inflated)
             .map_err(|error| {
-                json::Error::Body(format!("registration cannot be inflated: {error}"))
+                json::JsonError::Body(format!("registration cannot be inflated: {error}"))
             })?;
         Self::decode_binary(&inflated, version)
     }
 
-    fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::Error> {
+    fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
         fn int(bytes: &mut &[u8]) -> Option<usize> {
             let (value, rest) = bytes.split_first_chunk()?;
             *bytes = rest;
@@ -505,23 +505,24 @@ impl RegisterBrokerBody {
             *bytes = rest;
             Some(part)
         }
-        fn parsed<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Result<T, json::Error> {
-            match part(bytes).ok_or_else(cut)? {
+        fn parsed<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Result<T, json::JsonError> {
+            match part(bytes).ok_or_else(truncated_error)? {
                 b"" => Ok(T::default()),
                 text => json::from_slice(text),
             }
         }
-        fn cut() -> json::Error {
-            json::Error::Body("registration is cut short".to_owned())
+        fn truncated_error() -> json::JsonError {
+            json::JsonError::Body("registration is cut short".to_owned())
         }
         let mut wrapper = TopicConfigSerializeWrapper {
             data_version: parsed(&mut bytes)?,
             ..Default::default()
         };
-        for _ in 0..int(&mut bytes).ok_or_else(cut)? {
-            let text = String::from_utf8_lossy(part(&mut bytes).ok_or_else(cut)?).into_owned();
+        for _ in 0..int(&mut bytes).ok_or_else(truncated_error)? {
+            let text =
+                String::from_utf8_lossy(part(&mut bytes).ok_or_else(truncated_error)?).into_owned();
             let topic = TopicConfig::from_registration(&text)
-                .ok_or_else(|| json::Error::Body(format!("unusable topic entry {text:?}")))?;
+                .ok_or_else(|| json::JsonError::Body(format!("unusable topic entry {text:?}")))?;
             wrapper
                 .topic_config_table
                 .insert(topic.topic_name.clone(), topic);
@@ -529,7 +530,7 @@ impl RegisterBrokerBody {
         let filter_server_list = parsed(&mut bytes)?;
         if version >= VERSION_STATIC_MAPPINGS && !bytes.is_empty() {
             let mut mappings = BTreeMap::new();
-            for _ in 0..int(&mut bytes).ok_or_else(cut)? {
+            for _ in 0..int(&mut bytes).ok_or_else(truncated_error)? {
                 let mapping: TopicQueueMappingInfo = parsed(&mut bytes)?;
                 mappings.insert(mapping.topic.clone(), mapping);
             }

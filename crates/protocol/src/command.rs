@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::ext::{ExtFields, HeaderError, from_fields, parse_bool, to_fields};
 use super::frame::{
-    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, Fixed, FrameWriter, MAX_BODY, SerializeType,
-    split_frame,
+    DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, FrameWriter, MAX_BODY,
+    SerializeType, split_frame,
 };
 use super::{HeaderView, LanguageCode, VERSION, response_code};
 
@@ -149,7 +149,7 @@ impl RemotingCommand {
     /// [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
-        let text = super::json::to_vec(body, super::json::KeyStyle::Escaped);
+        let text = super::json::to_vec(body, super::json::QueueKeyStyle::Escaped);
         self.with_body(text)
     }
 
@@ -182,7 +182,7 @@ impl RemotingCommand {
     }
 
     /// Whether this answers a oneway request and must not be sent.
-    pub fn is_unwanted(&self) -> bool {
+    pub fn is_oneway_response(&self) -> bool {
         self.flag & (FLAG_RESPONSE | FLAG_ONEWAY) == FLAG_RESPONSE | FLAG_ONEWAY
     }
 
@@ -206,7 +206,7 @@ impl RemotingCommand {
     }
 
     /// The body as JSON, also in fastjson's dialect.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, super::json::Error> {
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, super::json::JsonError> {
         super::json::from_slice(&self.body)
     }
 
@@ -241,7 +241,7 @@ impl RemotingCommand {
 
     /// The header format in which this frame is written. The binary header has 16 bits for the code and for lengths of
     /// keys. If the values do not fit, JSON is used, which every receiver understands.
-    fn written_as(&self) -> SerializeType {
+    fn effective_serialize_type(&self) -> SerializeType {
         let fits = i16::try_from(self.code).is_ok()
             && self
                 .ext_fields
@@ -278,8 +278,8 @@ impl RemotingCommand {
     pub fn encode_head(&self, out: &mut BytesMut) {
         let mut frame = FrameWriter::begin(
             out,
-            self.written_as(),
-            &Fixed {
+            self.effective_serialize_type(),
+            &FixedHeaderFields {
                 code: self.code,
                 language: self.language,
                 version: self.version,

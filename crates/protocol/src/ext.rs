@@ -46,13 +46,13 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
         digits => digits,
     };
     if digits.is_empty() || digits.len() > 18 {
-        return parse_odd_int(text);
+        return parse_lenient_int(text);
     }
     let mut value = 0i64;
     for byte in digits {
         let digit = byte.wrapping_sub(b'0');
         if digit > 9 {
-            return parse_odd_int(text);
+            return parse_lenient_int(text);
         }
         value = value * 10 + i64::from(digit);
     }
@@ -64,7 +64,7 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
 }
 
 #[cold]
-fn parse_odd_int(text: &[u8]) -> Option<i64> {
+fn parse_lenient_int(text: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?.trim();
     if let Ok(number) = text.parse() {
         return Some(number);

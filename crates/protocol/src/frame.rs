@@ -138,7 +138,7 @@ pub(super) struct FrameWriter<'o> {
 }
 
 /// The fixed fields of a header.
-pub(super) struct Fixed<'a> {
+pub(super) struct FixedHeaderFields<'a> {
     pub code: i32,
     pub language: LanguageCode,
     pub version: i32,
@@ -151,7 +151,7 @@ impl<'o> FrameWriter<'o> {
     pub(super) fn begin(
         out: &'o mut BytesMut,
         serialize_type: SerializeType,
-        fixed: &Fixed<'_>,
+        fixed: &FixedHeaderFields<'_>,
     ) -> Self {
         let start = begin_frame(out);
         match serialize_type {

@@ -11,29 +11,29 @@ use serde::{Deserialize, Serialize};
 
 use super::ext::{ExtFields, HeaderError, from_fields, parse_int};
 use super::frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, SerializeType};
-use super::known_send::Repetition;
-use super::text::{RawText, stop};
+use super::send_cache::RepeatedSendHeader;
+use super::text::{RawText, find_quote_or_backslash};
 use super::{LanguageCode, json};
 
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
-/// Number of fields in an [`Index`]. A send has 14.
-const INDEXED: usize = 16;
+/// Number of fields in an [`HeaderIndex`]. A send has 14.
+const MAX_INDEXED_FIELDS: usize = 16;
 
-/// Longest header for an [`Index`].
-const INDEXED_HEADER: usize = i16::MAX as usize;
+/// Longest header for an [`HeaderIndex`].
+const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
-/// Position of a text in the header, and whether it has escapes. Valid only for headers of at most [`INDEXED_HEADER`]
+/// Position of a text in the header, and whether it has escapes. Valid only for headers of at most [`MAX_INDEXED_HEADER_LEN`]
 /// bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Span {
+pub(super) struct TextSpan {
     start: u16,
     /// The highest bit says whether the text has escapes.
     len: u16,
 }
 
-impl Span {
+impl TextSpan {
     const ESCAPED: u16 = 1 << 15;
 
     #[inline]
@@ -67,34 +67,34 @@ impl Span {
 }
 
 /// Whether quotes stand around a value, so that it ends there and not where its digits or letters end.
-pub(super) fn is_quoted(header: &[u8], value: Span) -> bool {
+pub(super) fn is_quoted(header: &[u8], value: TextSpan) -> bool {
     let value = value.range();
     header[..value.start].ends_with(b"\"") && header[value.end..].starts_with(b"\"")
 }
 
 /// Positions of everything in a JSON header that can change between two requests of a client.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Index {
-    fields: [[Span; 2]; INDEXED],
-    /// Number of fields. If it is higher than [`INDEXED`], the index cannot be used.
+pub(super) struct HeaderIndex {
+    fields: [[TextSpan; 2]; MAX_INDEXED_FIELDS],
+    /// Number of fields. If it is higher than [`MAX_INDEXED_FIELDS`], the index cannot be used.
     used: usize,
     /// The opaque.
-    pub(super) opaque: Span,
+    pub(super) opaque: TextSpan,
 }
 
-impl Index {
+impl HeaderIndex {
     /// Keys and values of all ext fields; `None` if there are too many.
-    pub(super) fn fields(&self) -> Option<&[[Span; 2]]> {
+    pub(super) fn fields(&self) -> Option<&[[TextSpan; 2]]> {
         self.fields.get(..self.used)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum ExtArea<'a> {
+enum ExtFieldsSource<'a> {
     /// The whole header, and the positions of keys and values in it.
     Indexed {
         header: &'a [u8],
-        fields: &'a [[Span; 2]],
+        fields: &'a [[TextSpan; 2]],
     },
     /// The content of a JSON object.
     Json(&'a [u8]),
@@ -111,15 +111,15 @@ pub struct HeaderView<'a> {
     pub opaque: i32,
     pub flag: i32,
     remark: Option<RawText<'a>>,
-    ext: ExtArea<'a>,
+    ext: ExtFieldsSource<'a>,
     /// Set if this is a send that repeats a known one.
-    pub(super) repetition: Option<Repetition<'a>>,
+    pub(super) repetition: Option<RepeatedSendHeader<'a>>,
 }
 
 impl<'a> HeaderView<'a> {
     pub fn parse(serialize_type: SerializeType, header: &'a [u8]) -> Result<Self, DecodeError> {
         match serialize_type {
-            SerializeType::Json => Self::parse_json(header, &mut Index::default()),
+            SerializeType::Json => Self::parse_json(header, &mut HeaderIndex::default()),
             SerializeType::RocketMq => Self::parse_binary(header),
         }
     }
@@ -135,8 +135,8 @@ impl<'a> HeaderView<'a> {
             Err(error) if serialize_type == SerializeType::Json => error,
             done => return done,
         };
-        let odd: OddHeader = json::from_slice(header).map_err(|_| error)?;
-        *strict = json::to_vec(&odd, json::KeyStyle::Escaped);
+        let odd: FallbackJsonHeader = json::from_slice(header).map_err(|_| error)?;
+        *strict = json::to_vec(&odd, json::QueueKeyStyle::Escaped);
         Self::parse(serialize_type, strict)
     }
 
@@ -153,8 +153,8 @@ impl<'a> HeaderView<'a> {
     }
 
     /// The ext fields in the order in which they were sent. Fields with the value null are left out.
-    pub fn ext(&self) -> ExtIter<'_, 'a> {
-        ExtIter {
+    pub fn ext(&self) -> ExtFieldsIter<'_, 'a> {
+        ExtFieldsIter {
             area: &self.ext,
             at: 0,
         }
@@ -178,10 +178,10 @@ impl<'a> HeaderView<'a> {
 
     /// This view with the ext fields of `header`, whose positions are in `index`; without them if the index cannot be
     /// used.
-    pub(super) fn indexed(self, header: &'a [u8], index: &'a Index) -> Self {
+    pub(super) fn indexed(self, header: &'a [u8], index: &'a HeaderIndex) -> Self {
         match index.fields() {
             Some(fields) => HeaderView {
-                ext: ExtArea::Indexed { header, fields },
+                ext: ExtFieldsSource::Indexed { header, fields },
                 ..self
             },
             None => self,
@@ -197,14 +197,17 @@ impl<'a> HeaderView<'a> {
             opaque: self.opaque,
             flag: self.flag,
             remark: None,
-            ext: ExtArea::Json(&[]),
+            ext: ExtFieldsSource::Json(&[]),
             repetition: None,
         })
     }
 
     /// Parses the header and stores the positions of its fields in `index`.
-    pub(super) fn parse_json(header: &'a [u8], index: &mut Index) -> Result<Self, DecodeError> {
-        (index.used, index.opaque) = (0, Span::default());
+    pub(super) fn parse_json(
+        header: &'a [u8],
+        index: &mut HeaderIndex,
+    ) -> Result<Self, DecodeError> {
+        (index.used, index.opaque) = (0, TextSpan::default());
         let mut view = HeaderView {
             code: 0,
             language: LanguageCode::Other,
@@ -212,15 +215,15 @@ impl<'a> HeaderView<'a> {
             opaque: 0,
             flag: 0,
             remark: None,
-            ext: ExtArea::Json(&[]),
+            ext: ExtFieldsSource::Json(&[]),
             repetition: None,
         };
-        let mut scan = Scan {
+        let mut scan = JsonScanner {
             input: header,
             at: 0,
         };
         scan.expect(b'{')?;
-        if !scan.closes(b'}') {
+        if !scan.consume_close(b'}') {
             loop {
                 let key = scan.key()?;
                 match key.bytes {
@@ -228,24 +231,24 @@ impl<'a> HeaderView<'a> {
                     b"opaque" => {
                         let start = scan.at;
                         view.opaque = scan.int()?;
-                        index.opaque = Span::new(start, scan.at, false);
+                        index.opaque = TextSpan::new(start, scan.at, false);
                     }
                     b"flag" => view.flag = scan.int()?,
                     b"version" => view.version = scan.int()?,
                     b"language" => {
                         view.language = match scan.value()? {
-                            Value::Text(name) => LanguageCode::from_name_bytes(name.bytes),
-                            Value::Literal(number) => {
+                            ScannedValue::Text(name) => LanguageCode::from_name_bytes(name.bytes),
+                            ScannedValue::Literal(number) => {
                                 LanguageCode::from_number(parse_int(number).unwrap_or(-1))
                             }
-                            Value::Null => LanguageCode::Other,
+                            ScannedValue::Null => LanguageCode::Other,
                         }
                     }
                     b"remark" => {
                         view.remark = match scan.value()? {
-                            Value::Text(text) => Some(text),
-                            Value::Literal(raw) => Some(RawText::plain(raw)),
-                            Value::Null => None,
+                            ScannedValue::Text(text) => Some(text),
+                            ScannedValue::Literal(raw) => Some(RawText::plain(raw)),
+                            ScannedValue::Null => None,
                         }
                     }
                     b"extFields" => view.ext = scan.ext(index)?,
@@ -258,7 +261,7 @@ impl<'a> HeaderView<'a> {
                 }
             }
         }
-        scan.blanks();
+        scan.skip_whitespace();
         if scan.at != header.len() {
             return Err(scan.error());
         }
@@ -287,7 +290,7 @@ impl<'a> HeaderView<'a> {
             opaque: int(5),
             flag: int(9),
             remark: (!remark.is_empty()).then_some(RawText::plain(remark)),
-            ext: ExtArea::Binary(ext),
+            ext: ExtFieldsSource::Binary(ext),
             repetition: None,
         })
     }
@@ -296,7 +299,7 @@ impl<'a> HeaderView<'a> {
 /// A JSON header that the fast parser does not accept, because no current client writes it like this.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct OddHeader {
+struct FallbackJsonHeader {
     code: i32,
     ext_fields: ExtFields,
     flag: i32,
@@ -326,26 +329,26 @@ fn take_short(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
 
 /// Iterates over the ext fields of a [`HeaderView`].
 #[derive(Clone, Debug)]
-pub struct ExtIter<'v, 'a> {
-    area: &'v ExtArea<'a>,
+pub struct ExtFieldsIter<'v, 'a> {
+    area: &'v ExtFieldsSource<'a>,
     at: usize,
 }
 
-impl<'a> Iterator for ExtIter<'_, 'a> {
+impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
     type Item = (RawText<'a>, RawText<'a>);
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         match *self.area {
-            ExtArea::Indexed { header, fields } => {
+            ExtFieldsSource::Indexed { header, fields } => {
                 let [key, value] = fields.get(self.at)?;
                 self.at += 1;
                 Some((key.text(header)?, value.text(header)?))
             }
-            ExtArea::Json(input) => {
-                let mut scan = Scan { input, at: self.at };
+            ExtFieldsSource::Json(input) => {
+                let mut scan = JsonScanner { input, at: self.at };
                 loop {
-                    scan.blanks();
+                    scan.skip_whitespace();
                     if scan.peek() == Some(b',') {
                         scan.at += 1;
                     }
@@ -353,13 +356,13 @@ impl<'a> Iterator for ExtIter<'_, 'a> {
                     let value = scan.value().ok()?;
                     self.at = scan.at;
                     match value {
-                        Value::Text(text) => return Some((key, text)),
-                        Value::Literal(raw) => return Some((key, RawText::plain(raw))),
-                        Value::Null => {}
+                        ScannedValue::Text(text) => return Some((key, text)),
+                        ScannedValue::Literal(raw) => return Some((key, RawText::plain(raw))),
+                        ScannedValue::Null => {}
                     }
                 }
             }
-            ExtArea::Binary(input) => {
+            ExtFieldsSource::Binary(input) => {
                 let rest = input.get(self.at..).filter(|rest| !rest.is_empty())?;
                 let (key, rest) = take_short(rest).ok()?;
                 let (value, rest) = take_long(rest).ok()?;
@@ -370,7 +373,7 @@ impl<'a> Iterator for ExtIter<'_, 'a> {
     }
 }
 
-enum Value<'a> {
+enum ScannedValue<'a> {
     Text(RawText<'a>),
     /// A number or a boolean, or the raw text of an object or array.
     Literal(&'a [u8]),
@@ -378,12 +381,12 @@ enum Value<'a> {
 }
 
 /// A cursor over JSON text. It builds no values.
-struct Scan<'a> {
+struct JsonScanner<'a> {
     input: &'a [u8],
     at: usize,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> JsonScanner<'a> {
     fn error(&self) -> DecodeError {
         if self.at >= self.input.len() {
             DecodeError::Truncated
@@ -398,7 +401,7 @@ impl<'a> Scan<'a> {
     }
 
     #[inline]
-    fn blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let Some(b' ' | b'\n' | b'\r' | b'\t') = self.peek() {
             self.at += 1;
         }
@@ -406,7 +409,7 @@ impl<'a> Scan<'a> {
 
     #[inline]
     fn expect(&mut self, byte: u8) -> Result<(), DecodeError> {
-        self.blanks();
+        self.skip_whitespace();
         if self.peek() == Some(byte) {
             self.at += 1;
             Ok(())
@@ -416,8 +419,8 @@ impl<'a> Scan<'a> {
     }
 
     /// Skips `close` if it is the next character, and returns whether it was.
-    fn closes(&mut self, close: u8) -> bool {
-        self.blanks();
+    fn consume_close(&mut self, close: u8) -> bool {
+        self.skip_whitespace();
         let found = self.peek() == Some(close);
         self.at += usize::from(found);
         found
@@ -426,7 +429,7 @@ impl<'a> Scan<'a> {
     /// After a member: returns true for a comma, false for `close`.
     #[inline]
     fn more(&mut self, close: u8) -> Result<bool, DecodeError> {
-        self.blanks();
+        self.skip_whitespace();
         match self.peek() {
             Some(b',') => {
                 self.at += 1;
@@ -454,7 +457,7 @@ impl<'a> Scan<'a> {
         let start = self.at;
         let mut escaped = false;
         loop {
-            let at = stop(self.input, self.at).ok_or(DecodeError::Truncated)?;
+            let at = find_quote_or_backslash(self.input, self.at).ok_or(DecodeError::Truncated)?;
             if self.input[at] == b'"' {
                 self.at = at + 1;
                 return Ok(RawText {
@@ -470,39 +473,39 @@ impl<'a> Scan<'a> {
     /// Reads one ext member in the form that every client writes: `"key":"value"` without spaces, and without escapes
     /// in the key. Returns `None` for any other form, without moving the cursor.
     #[inline]
-    fn compact_member(&mut self) -> Option<[Span; 2]> {
+    fn compact_member(&mut self) -> Option<[TextSpan; 2]> {
         let input = self.input;
         if self.peek() != Some(b'"') {
             return None;
         }
         let key = self.at + 1;
-        let key_end = stop(input, key)?;
+        let key_end = find_quote_or_backslash(input, key)?;
         if input.get(key_end..)?.first_chunk() != Some(b"\":\"") {
             return None;
         }
         let value = key_end + 3;
-        let mut end = stop(input, value)?;
+        let mut end = find_quote_or_backslash(input, value)?;
         let mut escaped = false;
         while input[end] == b'\\' {
             escaped = true;
-            end = stop(input, end + 2)?;
+            end = find_quote_or_backslash(input, end + 2)?;
         }
         self.at = end + 1;
         Some([
-            Span::new(key, key_end, false),
-            Span::new(value, end, escaped),
+            TextSpan::new(key, key_end, false),
+            TextSpan::new(value, end, escaped),
         ])
     }
 
     #[inline]
-    fn value(&mut self) -> Result<Value<'a>, DecodeError> {
-        self.blanks();
+    fn value(&mut self) -> Result<ScannedValue<'a>, DecodeError> {
+        self.skip_whitespace();
         match self.peek() {
             Some(b'"') => {
                 self.at += 1;
-                Ok(Value::Text(self.string()?))
+                Ok(ScannedValue::Text(self.string()?))
             }
-            Some(b'{' | b'[') => self.skip_nested().map(Value::Literal),
+            Some(b'{' | b'[') => self.skip_nested().map(ScannedValue::Literal),
             Some(_) => {
                 let start = self.at;
                 while let Some(b'+' | b'-' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') =
@@ -512,8 +515,8 @@ impl<'a> Scan<'a> {
                 }
                 match &self.input[start..self.at] {
                     b"" => Err(self.error()),
-                    b"null" => Ok(Value::Null),
-                    literal => Ok(Value::Literal(literal)),
+                    b"null" => Ok(ScannedValue::Null),
+                    literal => Ok(ScannedValue::Literal(literal)),
                 }
             }
             None => Err(DecodeError::Truncated),
@@ -563,16 +566,16 @@ impl<'a> Scan<'a> {
                 number = number * 10 + i32::from(digit);
             }
         }
-        self.odd_int(at)
+        self.lenient_int(at)
     }
 
     /// Reads a number with more digits, with a sign or a fraction, or in quotes.
     #[cold]
-    fn odd_int(&mut self, at: usize) -> Result<i32, DecodeError> {
+    fn lenient_int(&mut self, at: usize) -> Result<i32, DecodeError> {
         let number = match self.value()? {
-            Value::Literal(text) => parse_int(text),
-            Value::Text(text) => parse_int(text.bytes),
-            Value::Null => Some(0),
+            ScannedValue::Literal(text) => parse_int(text),
+            ScannedValue::Text(text) => parse_int(text.bytes),
+            ScannedValue::Null => Some(0),
         };
         number
             .and_then(|number| i32::try_from(number).ok())
@@ -580,19 +583,19 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads the ext object and checks each member.
-    fn ext(&mut self, index: &mut Index) -> Result<ExtArea<'a>, DecodeError> {
+    fn ext(&mut self, index: &mut HeaderIndex) -> Result<ExtFieldsSource<'a>, DecodeError> {
         index.used = 0;
-        self.blanks();
+        self.skip_whitespace();
         if self.peek() != Some(b'{') {
             return match self.value()? {
-                Value::Null => Ok(ExtArea::Json(&[])),
+                ScannedValue::Null => Ok(ExtFieldsSource::Json(&[])),
                 _ => Err(self.error()),
             };
         }
         self.at += 1;
         let start = self.at;
         let (fields, mut used) = (&mut index.fields, 0);
-        if !self.closes(b'}') {
+        if !self.consume_close(b'}') {
             loop {
                 if let Some(member) = self.compact_member() {
                     if let Some(field) = fields.get_mut(used) {
@@ -607,12 +610,12 @@ impl<'a> Scan<'a> {
                 self.expect(b'"')?;
                 let key = self.string()?;
                 // The text has just ended before this position, behind its closing quote.
-                let key = Span::of(key, self.at - 1);
+                let key = TextSpan::of(key, self.at - 1);
                 self.expect(b':')?;
                 let value = match self.value()? {
-                    Value::Text(text) => Some(Span::of(text, self.at - 1)),
-                    Value::Literal(raw) => Some(Span::of(RawText::plain(raw), self.at)),
-                    Value::Null => None,
+                    ScannedValue::Text(text) => Some(TextSpan::of(text, self.at - 1)),
+                    ScannedValue::Literal(raw) => Some(TextSpan::of(RawText::plain(raw), self.at)),
+                    ScannedValue::Null => None,
                 };
                 if let Some(value) = value {
                     if let Some(field) = fields.get_mut(used) {
@@ -626,9 +629,9 @@ impl<'a> Scan<'a> {
             }
         }
         index.used = match self.input.len() {
-            ..=INDEXED_HEADER => used,
+            ..=MAX_INDEXED_HEADER_LEN => used,
             _ => usize::MAX,
         };
-        Ok(ExtArea::Json(&self.input[start..self.at - 1]))
+        Ok(ExtFieldsSource::Json(&self.input[start..self.at - 1]))
     }
 }

@@ -23,7 +23,7 @@ const LARGE: usize = 256 * 1024;
 
 /// A body that cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum JsonError {
     #[error("malformed JSON at byte {at}: {expected}")]
     Syntax { at: usize, expected: &'static str },
     #[error("unexpected JSON: {0}")]
@@ -34,14 +34,14 @@ pub enum Error {
 
 /// How message queues are written as keys of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyStyle {
+pub enum QueueKeyStyle {
     /// `{{"brokerName":…}:v}`: the form that Java writes. Java and Go can read it, strict parsers cannot.
     Raw,
     /// `{"{\"brokerName\":…}":v}`: valid JSON, which Java can read, too.
     Escaped,
 }
 
-impl KeyStyle {
+impl QueueKeyStyle {
     /// The form for an answer to a program in this language.
     pub fn for_language(language: LanguageCode) -> Self {
         match language {
@@ -52,7 +52,7 @@ impl KeyStyle {
 }
 
 /// Parses a body in the dialect. `typed.rs` lists the accepted conversions.
-pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
+pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
     // Large tables come from brokers and are plain JSON. Parsed as such they need no tree of values, which would have
     // 200 MB for 100,000 rows.
     if text.len() >= LARGE
@@ -65,16 +65,16 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
 }
 
 /// Parses any value in the dialect. Some editors write a byte order mark in front of it.
-pub fn parse(text: &[u8]) -> Result<Value, Error> {
+pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-    let mut reader = Reader {
+    let mut reader = FastjsonParser {
         text,
         at: 0,
         references: false,
         in_key: false,
     };
     let mut value = reader.value(0)?;
-    reader.blanks();
+    reader.skip_whitespace();
     if reader.at != text.len() {
         return Err(reader.error("end of text"));
     }
@@ -86,10 +86,10 @@ pub fn parse(text: &[u8]) -> Result<Value, Error> {
 }
 
 /// Writes compact JSON. Integer keys get quotes, and message queues as keys have the form `style`.
-pub fn to_vec<T: Serialize>(body: &T, style: KeyStyle) -> Vec<u8> {
+pub fn to_vec<T: Serialize>(body: &T, style: QueueKeyStyle) -> Vec<u8> {
     let written = match style {
-        KeyStyle::Escaped => serde_json::to_vec(body),
-        KeyStyle::Raw => serde_json::to_value(body).map(|value| {
+        QueueKeyStyle::Escaped => serde_json::to_vec(body),
+        QueueKeyStyle::Raw => serde_json::to_value(body).map(|value| {
             let mut out = Vec::new();
             write_raw(&value, &mut out);
             out
@@ -155,7 +155,7 @@ fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
             if members.len() == 1
                 && let Some(Value::String(path)) = members.get("$ref")
                 && let Some(target) = lookup(root, path)
-                && let Some(left) = budget.checked_sub(weight(target))
+                && let Some(left) = budget.checked_sub(estimated_size(target))
             {
                 *budget = left;
                 *value = target.clone();
@@ -175,14 +175,14 @@ fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
 }
 
 /// Estimated memory of a copy.
-fn weight(value: &Value) -> usize {
+fn estimated_size(value: &Value) -> usize {
     const NODE: usize = 64;
     NODE + match value {
         Value::Object(members) => members
             .iter()
-            .map(|(key, member)| key.len() + weight(member))
+            .map(|(key, member)| key.len() + estimated_size(member))
             .sum(),
-        Value::Array(items) => items.iter().map(weight).sum(),
+        Value::Array(items) => items.iter().map(estimated_size).sum(),
         Value::String(text) => text.len(),
         _ => 0,
     }
@@ -209,7 +209,7 @@ fn lookup<'v>(root: &'v Value, path: &str) -> Option<&'v Value> {
     Some(value)
 }
 
-struct Reader<'a> {
+struct FastjsonParser<'a> {
     text: &'a [u8],
     at: usize,
     references: bool,
@@ -217,9 +217,9 @@ struct Reader<'a> {
     in_key: bool,
 }
 
-impl Reader<'_> {
-    fn error(&self, expected: &'static str) -> Error {
-        Error::Syntax {
+impl FastjsonParser<'_> {
+    fn error(&self, expected: &'static str) -> JsonError {
+        JsonError::Syntax {
             at: self.at,
             expected,
         }
@@ -230,7 +230,7 @@ impl Reader<'_> {
     }
 
     /// Skips white space and comments.
-    fn blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         loop {
             match self.peek() {
                 Some(b' ' | b'\n' | b'\r' | b'\t') => self.at += 1,
@@ -250,28 +250,28 @@ impl Reader<'_> {
     }
 
     /// Skips `close` if it comes next, with any number of commas before it. Returns whether it did.
-    fn closes(&mut self, close: u8) -> bool {
-        self.blanks();
+    fn consume_close(&mut self, close: u8) -> bool {
+        self.skip_whitespace();
         while self.peek() == Some(b',') {
             self.at += 1;
-            self.blanks();
+            self.skip_whitespace();
         }
         let closed = self.peek() == Some(close);
         self.at += usize::from(closed);
         closed
     }
 
-    /// Checks that a comma or `close` follows; `close` itself is left for [`Self::closes`].
-    fn separated(&mut self, close: u8, expected: &'static str) -> Result<(), Error> {
-        self.blanks();
+    /// Checks that a comma or `close` follows; `close` itself is left for [`Self::consume_close`].
+    fn expect_separator(&mut self, close: u8, expected: &'static str) -> Result<(), JsonError> {
+        self.skip_whitespace();
         match self.peek() {
             Some(byte) if byte == b',' || byte == close => Ok(()),
             _ => Err(self.error(expected)),
         }
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value, Error> {
-        self.blanks();
+    fn value(&mut self, depth: usize) -> Result<Value, JsonError> {
+        self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(depth),
             Some(b'[') => self.array(depth),
@@ -282,7 +282,7 @@ impl Reader<'_> {
     }
 
     /// Begins an object or an array.
-    fn enter(&mut self, depth: usize) -> Result<(), Error> {
+    fn enter(&mut self, depth: usize) -> Result<(), JsonError> {
         if depth > MAX_DEPTH {
             return Err(self.error("less nesting"));
         }
@@ -290,16 +290,16 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn object(&mut self, depth: usize) -> Result<Value, Error> {
+    fn object(&mut self, depth: usize) -> Result<Value, JsonError> {
         self.enter(depth)?;
         let mut members = Map::new();
-        while !self.closes(b'}') {
+        while !self.consume_close(b'}') {
             let key = match self.peek() {
                 Some(b'"' | b'\'') => self.string()?,
                 Some(b'{') => self.object_key(depth + 1)?,
                 _ => self.bare_key()?,
             };
-            self.blanks();
+            self.skip_whitespace();
             if self.peek() != Some(b':') {
                 return Err(self.error("a colon"));
             }
@@ -309,14 +309,14 @@ impl Reader<'_> {
             if !value.is_null() {
                 members.insert(key, value);
             }
-            self.separated(b'}', "a comma or the end of an object")?;
+            self.expect_separator(b'}', "a comma or the end of an object")?;
         }
         Ok(Value::Object(members))
     }
 
     /// Reads an object that is a key, as text. It must not contain further objects as keys, because each level would
     /// double the number of backslashes.
-    fn object_key(&mut self, depth: usize) -> Result<String, Error> {
+    fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
         if std::mem::replace(&mut self.in_key, true) {
             return Err(self.error("a plain key"));
         }
@@ -325,18 +325,18 @@ impl Reader<'_> {
         Ok(key)
     }
 
-    fn array(&mut self, depth: usize) -> Result<Value, Error> {
+    fn array(&mut self, depth: usize) -> Result<Value, JsonError> {
         self.enter(depth)?;
         let mut items = Vec::new();
-        while !self.closes(b']') {
+        while !self.consume_close(b']') {
             items.push(self.value(depth + 1)?);
-            self.separated(b']', "a comma or the end of an array")?;
+            self.expect_separator(b']', "a comma or the end of an array")?;
         }
         Ok(Value::Array(items))
     }
 
     /// Reads a key without quotes: a number, a name or a boolean.
-    fn bare_key(&mut self) -> Result<String, Error> {
+    fn bare_key(&mut self) -> Result<String, JsonError> {
         let start = self.at;
         while let Some(b'-' | b'.' | b'_' | b'$' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') =
             self.peek()
@@ -349,7 +349,7 @@ impl Reader<'_> {
         Ok(String::from_utf8_lossy(&self.text[start..self.at]).into_owned())
     }
 
-    fn literal(&mut self) -> Result<Value, Error> {
+    fn literal(&mut self) -> Result<Value, JsonError> {
         let start = self.at;
         while let Some(b'+' | b'-' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z') = self.peek() {
             self.at += 1;
@@ -382,13 +382,13 @@ impl Reader<'_> {
                     .map(Value::Number)
             }),
         };
-        parsed.ok_or(Error::Syntax {
+        parsed.ok_or(JsonError::Syntax {
             at: start,
             expected: "a value",
         })
     }
 
-    fn string(&mut self) -> Result<String, Error> {
+    fn string(&mut self) -> Result<String, JsonError> {
         let quote = self.text[self.at];
         self.at += 1;
         let start = self.at;

@@ -6,23 +6,23 @@ pub mod compression;
 pub mod ext;
 pub mod frame;
 pub mod header;
-mod header_memory;
+mod header_cache;
 mod header_view;
 pub mod json;
-mod known_send;
 pub mod language;
 pub mod message;
 pub mod pull;
 pub mod request_code;
 pub mod response_code;
 pub mod send;
+mod send_cache;
 mod text;
 
 pub use command::RemotingCommand;
 pub use ext::{ExtFields, HeaderError};
 pub use frame::{DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, MAX_FRAME, SerializeType};
-pub use header_memory::HeaderMemory;
-pub use header_view::{ExtIter, HeaderView};
+pub use header_cache::HeaderCache;
+pub use header_view::{ExtFieldsIter, HeaderView};
 pub use language::LanguageCode;
 pub use text::RawText;
 

@@ -118,9 +118,9 @@ pub struct RecordView<'a> {
 }
 
 /// Reads big-endian fields from the beginning of a slice.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (value, rest) = self.0.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.0 = rest;
@@ -157,8 +157,9 @@ impl<'a> Fields<'a> {
 impl<'a> RecordView<'a> {
     /// Parses the record at the beginning of `bytes`. The CRC is not checked, see [`RecordView::crc_ok`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        let size = usize::try_from(Fields(bytes).i32()?).map_err(|_| DecodeError::Truncated)?;
-        let mut fields = Fields(bytes.get(4..size).ok_or(DecodeError::Truncated)?);
+        let size =
+            usize::try_from(FieldReader(bytes).i32()?).map_err(|_| DecodeError::Truncated)?;
+        let mut fields = FieldReader(bytes.get(4..size).ok_or(DecodeError::Truncated)?);
         let magic = fields.i32()?;
         if magic != MAGIC_V1 && magic != MAGIC_V2 {
             return Err(DecodeError::Magic(magic));
@@ -249,7 +250,7 @@ pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<RecordView<'_>, Deco
 
 /// The content of a record to encode. The length of hosts in `sys_flag`, the sizes and the CRC are computed.
 #[derive(Clone, Copy, Debug)]
-pub struct Record<'a> {
+pub struct MessageRecord<'a> {
     pub queue_id: i32,
     pub flag: i32,
     pub queue_offset: i64,
@@ -266,7 +267,7 @@ pub struct Record<'a> {
     pub properties: &'a [u8],
 }
 
-impl<'a> From<&RecordView<'a>> for Record<'a> {
+impl<'a> From<&RecordView<'a>> for MessageRecord<'a> {
     fn from(record: &RecordView<'a>) -> Self {
         Self {
             queue_id: record.queue_id,
@@ -302,7 +303,7 @@ fn host_len(host: SocketAddr) -> usize {
     if host.is_ipv4() { 8 } else { 20 }
 }
 
-impl Record<'_> {
+impl MessageRecord<'_> {
     /// Length of the encoded record.
     pub fn encoded_len(&self) -> usize {
         let topic_width = if self.topic.len() > MAX_V1_TOPIC {
@@ -562,7 +563,7 @@ impl MessageId {
             let low = (pair[1] as char).to_digit(16)?;
             *byte = (high << 4 | low) as u8;
         }
-        let mut fields = Fields(&bytes[..used]);
+        let mut fields = FieldReader(&bytes[..used]);
         Some(Self {
             host: fields.host(used == 28).ok()?,
             offset: fields.i64().ok()?,
@@ -587,7 +588,7 @@ pub struct BatchMessage<'a> {
 /// The messages in the body of a batch (request 320). Ends after the first malformed one. Like upstream, it ignores the
 /// total size of an entry, which some clients write wrongly, and uses the sizes inside.
 pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'_>, DecodeError>> {
-    let mut fields = Fields(body);
+    let mut fields = FieldReader(body);
     std::iter::from_fn(move || {
         if fields.0.is_empty() {
             return None;
@@ -600,7 +601,7 @@ pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'
     })
 }
 
-fn batch_message<'a>(fields: &mut Fields<'a>) -> Result<BatchMessage<'a>, DecodeError> {
+fn batch_message<'a>(fields: &mut FieldReader<'a>) -> Result<BatchMessage<'a>, DecodeError> {
     let _total_size = fields.i32()?;
     let _magic = fields.i32()?;
     let _crc = fields.i32()?;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 
 use super::ext::HeaderError;
-use super::frame::{FLAG_RESPONSE, Fixed, FrameWriter, SerializeType};
+use super::frame::{FLAG_RESPONSE, FixedHeaderFields, FrameWriter, SerializeType};
 use super::text::int_field;
 use super::{HeaderView, LanguageCode, VERSION};
 
@@ -95,7 +95,7 @@ pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, bod
     let mut frame = FrameWriter::begin(
         out,
         response.serialize_type,
-        &Fixed {
+        &FixedHeaderFields {
             code: response.code,
             language: LanguageCode::Java,
             version: VERSION,

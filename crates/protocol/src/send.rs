@@ -7,9 +7,9 @@ use bytes::{BufMut, BytesMut};
 
 use super::ext::{HeaderError, parse_bool};
 use super::frame::{
-    FLAG_RESPONSE, Fixed, FrameWriter, SerializeType, end_frame, put_int, put_json_str,
+    FLAG_RESPONSE, FixedHeaderFields, FrameWriter, SerializeType, end_frame, put_int, put_json_str,
 };
-use super::known_send::Repetition;
+use super::send_cache::RepeatedSendHeader;
 use super::text::{RawText, int_field};
 use super::{HeaderView, LanguageCode, VERSION, request_code};
 
@@ -32,11 +32,11 @@ pub struct SendHeader<'a> {
     pub batch: bool,
     pub broker_name: Option<Cow<'a, str>>,
     /// Set if the connection repeats a known send.
-    pub(super) repetition: Option<Repetition<'a>>,
+    pub(super) repetition: Option<RepeatedSendHeader<'a>>,
 }
 
 /// Whether requests with this code name their fields by letters.
-pub(super) fn has_letters(code: i32) -> bool {
+pub(super) fn uses_short_field_names(code: i32) -> bool {
     matches!(
         code,
         request_code::SEND_MESSAGE_V2
@@ -47,7 +47,7 @@ pub(super) fn has_letters(code: i32) -> bool {
 
 /// The letter of a field of [`SendHeader`].
 #[inline]
-pub(super) fn field_letter(letters: bool, name: &[u8]) -> Option<u8> {
+pub(super) fn short_field_name(letters: bool, name: &[u8]) -> Option<u8> {
     match (letters, name) {
         (true, [letter @ b'a'..=b'n']) => Some(*letter),
         (true, _) => None,
@@ -74,10 +74,10 @@ pub(super) fn field_letter(letters: bool, name: &[u8]) -> Option<u8> {
 impl<'a> SendHeader<'a> {
     /// Only `topic` and `queueId` are required. Other missing fields count as zero or empty.
     pub fn parse(view: &HeaderView<'a>) -> Result<Self, HeaderError> {
-        if let Some(header) = view.repetition.and_then(Repetition::send) {
+        if let Some(header) = view.repetition.and_then(RepeatedSendHeader::send) {
             return Ok(header);
         }
-        let letters = has_letters(view.code);
+        let letters = uses_short_field_names(view.code);
         let mut header = SendHeader {
             producer_group: RawText::default(),
             topic: Cow::Borrowed(""),
@@ -97,7 +97,7 @@ impl<'a> SendHeader<'a> {
         };
         let (mut topic, mut queue_id) = (None, None);
         for (key, value) in view.ext() {
-            let Some(letter) = field_letter(letters, key.bytes) else {
+            let Some(letter) = short_field_name(letters, key.bytes) else {
                 continue;
             };
             match letter {
@@ -160,7 +160,7 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     let mut frame = FrameWriter::begin(
         out,
         response.serialize_type,
-        &Fixed {
+        &FixedHeaderFields {
             code: response.code,
             language: LanguageCode::Java,
             version: VERSION,
@@ -193,12 +193,12 @@ pub struct SendResponseTemplate {
 }
 
 /// The end of an answer, put together here because each piece that is appended to a buffer costs a check and a call.
-struct Tail {
+struct ResponseTailBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
 }
 
-impl Tail {
+impl ResponseTailBuffer {
     /// 16 hexadecimal digits, two numbers, and the text around them.
     const LONGEST: usize = 96;
 
@@ -243,8 +243,8 @@ impl SendResponseTemplate {
         out.put_slice(&self.before_opaque);
         put_int(out, opaque);
         out.put_slice(&self.before_offset);
-        let mut tail = Tail {
-            bytes: [0; Tail::LONGEST],
+        let mut tail = ResponseTailBuffer {
+            bytes: [0; ResponseTailBuffer::LONGEST],
             len: 0,
         };
         let digit = |at: usize| HEX[(phy_offset >> (60 - 4 * at)) as usize & 15];

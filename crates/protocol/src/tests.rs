@@ -390,15 +390,15 @@ fn an_answer_to_a_oneway_request_is_marked_as_unwanted() {
     assert!(
         RemotingCommand::response(0)
             .reply_to(&request)
-            .is_unwanted()
+            .is_oneway_response()
     );
     let request = RemotingCommand::request(15);
     assert!(
         !RemotingCommand::response(0)
             .reply_to(&request)
-            .is_unwanted()
+            .is_oneway_response()
     );
-    assert!(!request.oneway().is_unwanted());
+    assert!(!request.oneway().is_oneway_response());
 }
 
 #[test]

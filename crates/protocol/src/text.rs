@@ -82,7 +82,7 @@ impl<'a> RawText<'a> {
 
 /// Decodes JSON escapes. An unknown escape stands for the escaped byte itself, and half of a surrogate pair for U+FFFD.
 fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
-    while let Some(at) = stop(bytes, 0) {
+    while let Some(at) = find_quote_or_backslash(bytes, 0) {
         out.extend_from_slice(&bytes[..at]);
         if bytes[at] == b'"' {
             // This text was between quotes of the other kind.
@@ -152,7 +152,7 @@ fn hex4(bytes: &[u8]) -> u32 {
 
 /// The position of the first quote or backslash from `at` on.
 #[inline]
-pub(super) fn stop(input: &[u8], mut at: usize) -> Option<usize> {
+pub(super) fn find_quote_or_backslash(input: &[u8], mut at: usize) -> Option<usize> {
     const QUOTE: u64 = u64::from_ne_bytes([b'"'; 8]);
     const SLASH: u64 = u64::from_ne_bytes([b'\\'; 8]);
     const LOW: u64 = u64::from_ne_bytes([0x01; 8]);

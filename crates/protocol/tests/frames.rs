@@ -11,9 +11,9 @@ use protocol::RemotingCommand;
 use protocol::body::*;
 use protocol::frame::split_frame;
 use protocol::header::*;
-use protocol::json::{self, KeyStyle};
+use protocol::json::{self, QueueKeyStyle};
 use protocol::message::{
-    BatchMessage, Record, batch_messages, push_batch_message, records, sys_flag,
+    BatchMessage, MessageRecord, batch_messages, push_batch_message, records, sys_flag,
 };
 use protocol::pull::PullHeader;
 use protocol::send::SendHeader;
@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-struct Frame {
+struct RecordedFrame {
     /// Line and side of the recording, for error messages.
     place: String,
     code: i32,
@@ -32,7 +32,7 @@ struct Frame {
     bytes: Vec<u8>,
 }
 
-impl Frame {
+impl RecordedFrame {
     fn command(&self) -> RemotingCommand {
         RemotingCommand::decode(&self.bytes[4..])
             .unwrap_or_else(|error| panic!("{}: {error}", self.place))
@@ -51,7 +51,7 @@ impl Frame {
     }
 }
 
-fn frames() -> Vec<Frame> {
+fn frames() -> Vec<RecordedFrame> {
     let mut text = String::new();
     GzDecoder::new(&include_bytes!("fixtures/frames.jsonl.gz")[..])
         .read_to_string(&mut text)
@@ -66,7 +66,7 @@ fn frames() -> Vec<Frame> {
             let Some(hex) = line[format!("{side}_hex")].as_str() else {
                 continue;
             };
-            frames.push(Frame {
+            frames.push(RecordedFrame {
                 place: format!(
                     "line {} {side} of {} ({})",
                     number + 1,
@@ -298,7 +298,7 @@ const COMMON: &[&str] = &[
 ];
 
 /// Converts the ext fields to `H` and back. Only common fields may be lost or changed.
-fn check_header<H: Serialize + DeserializeOwned>(frame: &Frame) {
+fn check_header<H: Serialize + DeserializeOwned>(frame: &RecordedFrame) {
     let command = frame.command();
     let place = &frame.place;
     let header: H = command
@@ -446,7 +446,7 @@ fn is_default(key: &str, value: &Value) -> bool {
 }
 
 fn check_body<B: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
-    frame: &Frame,
+    frame: &RecordedFrame,
 ) -> bool {
     let body = frame.command().body;
     if body.is_empty() {
@@ -455,7 +455,7 @@ fn check_body<B: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
     let place = &frame.place;
     let read: B = json::from_slice(&body).unwrap_or_else(|error| panic!("{place}: {error}"));
     let original = json::parse(&body).unwrap();
-    for style in [KeyStyle::Raw, KeyStyle::Escaped] {
+    for style in [QueueKeyStyle::Raw, QueueKeyStyle::Escaped] {
         let written = json::to_vec(&read, style);
         assert_eq!(json::from_slice::<B>(&written).unwrap(), read, "{place}");
         let written = json::parse(&written).unwrap();
@@ -568,7 +568,7 @@ fn recorded_records_and_batches_are_encoded_again_byte_for_byte() {
                     record.born_host.is_ipv6()
                 );
                 found += 1;
-                Record::from(&record).encode(&mut again).unwrap();
+                MessageRecord::from(&record).encode(&mut again).unwrap();
             }
             assert_eq!(again, body, "{}", frame.place);
         }

@@ -15,16 +15,16 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio_util::task::TaskTracker;
 
-use crate::connection::{Connection, InvokeError, Request, Shared};
-use crate::resolver::Resolver;
-use crate::server::{ServerConfig, Service};
+use crate::connection::{Connection, InvokeError, RequestView, SharedConnectionState};
+use crate::resolver::HostResolver;
+use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
-use crate::tls::{Stream, Tls};
+use crate::tls::{MaybeTlsStream, TlsContext};
 use protocol::{RemotingCommand, SerializeType};
 
 /// Longest frame that the client reads. Apache's brokers send whole tables of any length, which Apache's own clients
 /// refuse.
-const MAX_ANSWER: usize = 128 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -34,11 +34,11 @@ pub struct ClientConfig {
     pub connect_timeout: Duration,
     /// Format of request headers. Default: JSON.
     pub serialize_type: SerializeType,
-    pub resolver: Resolver,
+    pub resolver: HostResolver,
     /// Source address of connections. Tests and the laptop runner give each node its own.
     pub bind: Option<std::net::IpAddr>,
     /// Connections use TLS if these settings say so. Default: none.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<TlsContext>>,
     /// The user who signs all requests. Default: none.
     pub credentials: Option<Arc<Credentials>>,
 }
@@ -47,12 +47,12 @@ impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             limits: ServerConfig {
-                max_frame: MAX_ANSWER,
+                max_frame: MAX_RESPONSE_BYTES,
                 ..ServerConfig::default()
             },
             connect_timeout: Duration::from_secs(3),
             serialize_type: SerializeType::Json,
-            resolver: Resolver::from_env(),
+            resolver: HostResolver::from_env(),
             bind: None,
             tls: None,
             credentials: None,
@@ -62,48 +62,48 @@ impl Default for ClientConfig {
 
 /// Handles a request from the server. The returned answer is sent, unless the request is oneway. It runs on the
 /// connection's task and must not block; a slow answer can be sent later with [`Connection::send`].
-pub type Handler =
+pub type ServerRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
 /// A client. It is cheap to clone, and clones share their connections. Dropping the last clone closes them.
 #[derive(Clone)]
 pub struct RemotingClient {
-    inner: Arc<Inner>,
+    inner: Arc<RemotingClientInner>,
 }
 
-struct Inner {
+struct RemotingClientInner {
     config: Arc<ClientConfig>,
     /// The async lock in a slot prevents two callers from opening two connections to one address.
-    slots: Mutex<HashMap<String, Arc<Slot>>>,
-    service: Arc<Callbacks>,
-    shared: Arc<Shared>,
+    slots: Mutex<HashMap<String, Arc<ConnectionSlot>>>,
+    service: Arc<ClientCallbackService>,
+    shared: Arc<SharedConnectionState>,
     tasks: TaskTracker,
 }
 
-impl Drop for Inner {
+impl Drop for RemotingClientInner {
     fn drop(&mut self) {
         self.shared.stop();
     }
 }
 
 #[derive(Default)]
-struct Slot {
+struct ConnectionSlot {
     connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
 
 #[derive(Default)]
-struct Callbacks {
-    handler: RwLock<Option<Handler>>,
+struct ClientCallbackService {
+    handler: RwLock<Option<ServerRequestHandler>>,
 }
 
-impl Service for Callbacks {
-    type Local = ();
+impl RemotingService for ClientCallbackService {
+    type ConnectionState = ();
 
     fn request(
         &self,
         connection: &Arc<Connection>,
         _local: &mut (),
-        request: Request<'_>,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
         let handler = self.handler.read().clone();
@@ -126,7 +126,7 @@ impl Default for RemotingClient {
 impl RemotingClient {
     pub fn new(config: ClientConfig) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(RemotingClientInner {
                 config: Arc::new(config),
                 slots: Mutex::default(),
                 service: Arc::default(),
@@ -156,7 +156,7 @@ impl RemotingClient {
         *self.inner.service.handler.write() = Some(Arc::new(handler));
     }
 
-    pub fn resolver(&self) -> &Resolver {
+    pub fn resolver(&self) -> &HostResolver {
         &self.inner.config.resolver
     }
 
@@ -232,7 +232,7 @@ impl RemotingClient {
         Ok(made)
     }
 
-    async fn connect(&self, address: &str) -> io::Result<Stream> {
+    async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
         let config = &self.inner.config;
         let attempt = async {
             let mut last = None;
@@ -241,7 +241,7 @@ impl RemotingClient {
                     Ok(stream) => {
                         return match &config.tls {
                             Some(tls) => tls.connect(address, stream).await,
-                            None => Ok(Stream::Plain(stream)),
+                            None => Ok(MaybeTlsStream::Plain(stream)),
                         };
                     }
                     Err(error) => last = Some(error),
@@ -255,7 +255,7 @@ impl RemotingClient {
         }
     }
 
-    fn spawn(&self, stream: Stream) -> io::Result<Arc<Connection>> {
+    fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;
         let limits = &self.inner.config.limits;

@@ -28,13 +28,13 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
 
-use crate::outage::Outage;
-use crate::server::{ServerConfig, Service};
+use crate::log_throttle::LogThrottle;
+use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
-use crate::tls::{self, Stream};
+use crate::tls::{self, MaybeTlsStream};
 use protocol::command::{ReplyKey, ReplyTarget};
 use protocol::frame::{MAX_BODY, split_frame};
-use protocol::{DecodeError, HeaderMemory, HeaderView, RemotingCommand, SerializeType};
+use protocol::{DecodeError, HeaderCache, HeaderView, RemotingCommand, SerializeType};
 
 /// Initial size of a read buffer. It is enough for a pull or a heartbeat.
 const READ_BUFFER: usize = 8 * 1024;
@@ -43,10 +43,10 @@ const READ_BUFFER: usize = 8 * 1024;
 const READ_BUFFER_BUSY: usize = 128 * 1024;
 
 /// Larger buffers are freed when they are empty.
-const BUFFER_KEPT: usize = 256 * 1024;
+const MAX_RETAINED_BUFFER: usize = 256 * 1024;
 
 /// Longest plausible frame. If another protocol's text is read as a length, the value is usually higher.
-const CREDIBLE_FRAME: usize = 1 << 30;
+const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
 /// Why a call of [`Connection::invoke`] has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -99,18 +99,18 @@ impl Outbox {
 
 /// State that all connections of a server or client share.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedConnectionState {
     /// Bytes in their buffers for incomplete long frames.
     incomplete: AtomicUsize,
     /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the token.
     stopping: AtomicBool,
     stop: CancellationToken,
     /// Limits log lines about too long frames.
-    refused: Mutex<Outage>,
+    refused: Mutex<LogThrottle>,
 }
 
-impl Shared {
-    /// Waits for [`Shared::stop`].
+impl SharedConnectionState {
+    /// Waits for [`SharedConnectionState::stop`].
     pub(crate) async fn stopped(&self) {
         self.stop.cancelled().await;
     }
@@ -123,12 +123,12 @@ impl Shared {
 }
 
 /// A TCP socket. The connection's handle shares its writing half.
-pub(crate) struct Socket {
+pub(crate) struct SplitSocket {
     read: OwnedReadHalf,
     write: Arc<OwnedWriteHalf>,
 }
 
-impl Socket {
+impl SplitSocket {
     pub(crate) fn new(stream: TcpStream, connection: &Connection) -> Self {
         let (read, write) = stream.into_split();
         let write = Arc::new(write);
@@ -137,7 +137,7 @@ impl Socket {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for SplitSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -147,7 +147,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for SplitSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -179,7 +179,7 @@ pub struct Connection {
     peer: SocketAddr,
     local: SocketAddr,
     outbox_hard_limit: usize,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnectionState>,
     open: AtomicBool,
     outbox: Mutex<Outbox>,
     in_flight: AtomicUsize,
@@ -190,11 +190,11 @@ pub struct Connection {
     /// The other side has shown a certificate.
     certified: AtomicBool,
     /// Gets the frames at once, if the peer is in this process.
-    receiver: Option<Receiver>,
+    receiver: Option<FrameSink>,
 }
 
 /// Takes the frames that are sent through a handle. They are complete.
-pub(crate) type Receiver = Box<dyn Fn(&Connection, &[u8]) + Send + Sync>;
+pub(crate) type FrameSink = Box<dyn Fn(&Connection, &[u8]) + Send + Sync>;
 
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -211,18 +211,18 @@ impl Connection {
         peer: SocketAddr,
         local: SocketAddr,
         config: &ServerConfig,
-        shared: Arc<Shared>,
+        shared: Arc<SharedConnectionState>,
         credentials: Option<Arc<Credentials>>,
     ) -> Arc<Self> {
         Arc::new(Self::unshared(peer, local, config, shared, credentials))
     }
 
     /// A handle whose peer is in this process.
-    pub(crate) fn within(
+    pub(crate) fn in_process(
         peer: SocketAddr,
         local: SocketAddr,
         config: &ServerConfig,
-        receiver: Receiver,
+        receiver: FrameSink,
     ) -> Arc<Self> {
         Arc::new(Self {
             receiver: Some(receiver),
@@ -234,7 +234,7 @@ impl Connection {
         peer: SocketAddr,
         local: SocketAddr,
         config: &ServerConfig,
-        shared: Arc<Shared>,
+        shared: Arc<SharedConnectionState>,
         credentials: Option<Arc<Credentials>>,
     ) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -255,11 +255,11 @@ impl Connection {
         }
     }
 
-    pub(crate) fn certify(&self, certified: bool) {
+    pub(crate) fn set_peer_certified(&self, certified: bool) {
         self.certified.store(certified, Ordering::Relaxed);
     }
 
-    /// Whether the other side has shown a certificate, see [`crate::tls::Stream::is_certified`].
+    /// Whether the other side has shown a certificate, see [`crate::tls::MaybeTlsStream::is_certified`].
     pub fn is_certified(&self) -> bool {
         self.certified.load(Ordering::Relaxed)
     }
@@ -297,7 +297,7 @@ impl Connection {
     }
 
     /// Bytes that are waiting to be sent to the peer.
-    pub fn unread(&self) -> usize {
+    pub fn unsent_bytes(&self) -> usize {
         let outbox = self.outbox.lock();
         outbox.frames.len() + outbox.unsent
     }
@@ -323,7 +323,7 @@ impl Connection {
 
     /// Sends or queues a frame. Returns false if the connection is closed. Answers to oneway requests are dropped.
     pub fn send(&self, command: &RemotingCommand) -> bool {
-        if command.is_unwanted() {
+        if command.is_oneway_response() {
             return self.is_open();
         }
         let mut frame = BytesMut::new();
@@ -377,19 +377,19 @@ impl Connection {
         mut command: RemotingCommand,
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
-        let expected = self.expect(&mut command)?;
+        let expected = self.register_pending(&mut command)?;
         if !self.send(&command) {
             return Err(InvokeError::Closed(self.peer.to_string()));
         }
-        expected.answer(timeout).await
+        expected.response(timeout).await
     }
 
     /// Prepares a request whose answer the caller will wait for. It must be sent afterwards, and only if the connection is
     /// open: if it closes right before the entry is added, nobody else would remove it.
-    pub(crate) fn expect(
+    pub(crate) fn register_pending(
         &self,
         command: &mut RemotingCommand,
-    ) -> Result<Expected<'_>, InvokeError> {
+    ) -> Result<PendingResponse<'_>, InvokeError> {
         if command.is_too_long() {
             return Err(InvokeError::TooLong(
                 self.peer.to_string(),
@@ -400,7 +400,7 @@ impl Connection {
         command.opaque = self.next_opaque();
         self.sign(command);
         self.waiting.lock().insert(command.opaque, sender);
-        Ok(Expected {
+        Ok(PendingResponse {
             connection: self,
             opaque: command.opaque,
             receiver,
@@ -430,20 +430,20 @@ impl Connection {
         }
     }
 
-    pub(crate) fn fail_waiting(&self) {
+    pub(crate) fn fail_pending(&self) {
         self.waiting.lock().clear();
     }
 }
 
 /// An answer that is waited for. Its entry is removed when the wait ends for any reason, so that timeouts do not fill the table.
-pub(crate) struct Expected<'a> {
+pub(crate) struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
     receiver: oneshot::Receiver<RemotingCommand>,
 }
 
-impl Expected<'_> {
-    pub(crate) async fn answer(
+impl PendingResponse<'_> {
+    pub(crate) async fn response(
         mut self,
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
@@ -456,7 +456,7 @@ impl Expected<'_> {
     }
 }
 
-impl Drop for Expected<'_> {
+impl Drop for PendingResponse<'_> {
     fn drop(&mut self) {
         self.connection.waiting.lock().remove(&self.opaque);
     }
@@ -464,7 +464,7 @@ impl Drop for Expected<'_> {
 
 /// A request that borrows from the read buffer.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct RequestView<'a> {
     pub header: HeaderView<'a>,
     pub body: &'a [u8],
     pub serialize_type: SerializeType,
@@ -474,7 +474,7 @@ pub struct Request<'a> {
     pub received: std::time::Instant,
 }
 
-impl Request<'_> {
+impl RequestView<'_> {
     /// An owned copy, for work that continues after the call.
     pub fn to_command(&self) -> RemotingCommand {
         RemotingCommand::from_view(
@@ -493,7 +493,7 @@ impl Request<'_> {
     }
 }
 
-impl ReplyTarget for Request<'_> {
+impl ReplyTarget for RequestView<'_> {
     fn opaque(&self) -> i32 {
         self.header.opaque
     }
@@ -508,7 +508,7 @@ impl ReplyTarget for Request<'_> {
 }
 
 /// Events for which the task waits.
-enum Event {
+enum ConnectionEvent {
     Received(usize),
     Sent(usize),
     /// There are frames in the outbox, or the connection was closed.
@@ -520,45 +520,45 @@ enum Event {
 }
 
 /// Runs a connection with or without TLS until it ends.
-pub(crate) async fn run_over<S: Service>(
+pub(crate) async fn run_over<S: RemotingService>(
     connection: &Arc<Connection>,
-    stream: Stream,
+    stream: MaybeTlsStream,
     config: &ServerConfig,
     service: &S,
 ) {
     match stream {
-        Stream::Plain(stream) => {
-            let socket = Socket::new(stream, connection);
+        MaybeTlsStream::Plain(stream) => {
+            let socket = SplitSocket::new(stream, connection);
             run(connection, socket, config, service).await;
         }
         // Only the task can encrypt, so the handle does not get the socket.
-        Stream::Tls(mut encrypted) => {
+        MaybeTlsStream::Tls(mut encrypted) => {
             Box::pin(run(connection, &mut *encrypted, config, service)).await;
             encrypted.close(config.linger).await;
         }
     }
 }
 
-/// Runs a connection until it ends. The peer, the service, an error, the idle limit or [`Shared::stop`] can end it.
+/// Runs a connection until it ends. The peer, the service, an error, the idle limit or [`SharedConnectionState::stop`] can end it.
 /// After a stop, queued output is still written for at most `config.linger`.
-pub(crate) async fn run<S: Service, IO: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,
     config: &ServerConfig,
     service: &S,
 ) {
     service.opened(connection);
-    let mut closing = Closing {
+    let mut closing = CloseGuard {
         connection,
         service,
-        local: S::Local::default(),
+        local: S::ConnectionState::default(),
     };
-    let mut task = Task {
+    let mut task = ConnectionTask {
         connection,
         io,
         config,
         service,
-        headers: HeaderMemory::default(),
+        headers: HeaderCache::default(),
         input: BytesMut::with_capacity(READ_BUFFER),
         read_size: READ_BUFFER,
         output: BytesMut::new(),
@@ -571,11 +571,11 @@ pub(crate) async fn run<S: Service, IO: AsyncRead + AsyncWrite + Unpin>(
         armed: None,
     };
     let end = task.run(&mut closing.local).await;
-    if let End::Decode(DecodeError::TooLong(length)) = end
-        && length < CREDIBLE_FRAME
+    if let CloseReason::Decode(DecodeError::TooLong(length)) = end
+        && length < MAX_PLAUSIBLE_FRAME
     {
         let mut refused = connection.shared.refused.lock();
-        if refused.failed(std::time::Instant::now(), "") {
+        if refused.record_failure(std::time::Instant::now(), "") {
             tracing::warn!(
                 "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
                 connection.peer,
@@ -587,23 +587,23 @@ pub(crate) async fn run<S: Service, IO: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Cleans up at the end of the connection, even if a request handler panics.
-struct Closing<'a, S: Service> {
+struct CloseGuard<'a, S: RemotingService> {
     connection: &'a Arc<Connection>,
     service: &'a S,
-    local: S::Local,
+    local: S::ConnectionState,
 }
 
-impl<S: Service> Drop for Closing<'_, S> {
+impl<S: RemotingService> Drop for CloseGuard<'_, S> {
     fn drop(&mut self) {
         self.connection.open.store(false, Ordering::Release);
-        self.connection.fail_waiting();
+        self.connection.fail_pending();
         *self.connection.outbox.lock() = Outbox::default();
         self.service.closed(self.connection, &mut self.local);
     }
 }
 
 /// Why a connection ended, for the log.
-enum End {
+enum CloseReason {
     Peer,
     Closed,
     Idle,
@@ -615,33 +615,33 @@ enum End {
     Io(std::io::Error),
 }
 
-impl fmt::Display for End {
+impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Peer => f.write_str("closed by peer"),
-            End::Closed => f.write_str("closed here"),
-            End::Idle => f.write_str("idle"),
-            End::SlowFrame => f.write_str("a frame was not completed in time"),
-            End::Shutdown => f.write_str("shutdown"),
-            End::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
-            End::Incomplete => f.write_str("too much memory is used for incomplete frames"),
-            End::Decode(error) => write!(f, "malformed frame: {error}"),
-            End::Io(error) => write!(f, "{error}"),
+            CloseReason::Peer => f.write_str("closed by peer"),
+            CloseReason::Closed => f.write_str("closed here"),
+            CloseReason::Idle => f.write_str("idle"),
+            CloseReason::SlowFrame => f.write_str("a frame was not completed in time"),
+            CloseReason::Shutdown => f.write_str("shutdown"),
+            CloseReason::Tls => f.write_str("TLS handshake, and TLS is not enabled"),
+            CloseReason::Incomplete => f.write_str("too much memory is used for incomplete frames"),
+            CloseReason::Decode(error) => write!(f, "malformed frame: {error}"),
+            CloseReason::Io(error) => write!(f, "{error}"),
         }
     }
 }
 
-struct Task<'c, S: Service, IO> {
+struct ConnectionTask<'c, S: RemotingService, IO> {
     connection: &'c Arc<Connection>,
     io: IO,
     config: &'c ServerConfig,
     service: &'c S,
-    headers: HeaderMemory,
+    headers: HeaderCache,
     input: BytesMut,
     /// Free space in the buffer before each read.
     read_size: usize,
     output: BytesMut,
-    /// This connection's part of [`Shared::incomplete`].
+    /// This connection's part of [`SharedConnectionState::incomplete`].
     charged: usize,
     /// When bytes were last transferred in either direction.
     active: Instant,
@@ -657,35 +657,35 @@ struct Task<'c, S: Service, IO> {
     armed: Option<Waker>,
 }
 
-impl<S: Service, IO> Drop for Task<'_, S, IO> {
+impl<S: RemotingService, IO> Drop for ConnectionTask<'_, S, IO> {
     fn drop(&mut self) {
         let total = &self.connection.shared.incomplete;
         total.fetch_sub(self.charged, Ordering::Relaxed);
     }
 }
 
-impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
-    async fn run(&mut self, local: &mut S::Local) -> End {
+impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, S, IO> {
+    async fn run(&mut self, local: &mut S::ConnectionState) -> CloseReason {
         let shared = Arc::clone(&self.connection.shared);
         let mut timer = pin!(sleep_until(self.deadline()));
         let mut cancelled = pin!(shared.stop.cancelled());
         loop {
             self.collect_outbox();
             if !self.connection.is_open() {
-                return End::Closed;
+                return CloseReason::Closed;
             }
             if self.draining.is_some() && self.output.is_empty() {
-                return End::Shutdown;
+                return CloseReason::Shutdown;
             }
             let event =
                 std::future::poll_fn(|cx| self.poll_event(cx, timer.as_mut(), cancelled.as_mut()))
                     .await;
             match event {
-                Event::Sent(count) => {
+                ConnectionEvent::Sent(count) => {
                     self.output.advance(count);
                     self.active = Instant::now();
                     if self.output.is_empty() {
-                        if self.output.capacity() > BUFFER_KEPT {
+                        if self.output.capacity() > MAX_RETAINED_BUFFER {
                             self.output = BytesMut::new();
                         } else {
                             self.output.clear();
@@ -698,43 +698,43 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
                         return end;
                     }
                 }
-                Event::Received(count) => {
+                ConnectionEvent::Received(count) => {
                     self.active = Instant::now();
                     if let Err(end) = self.received(count, local) {
                         return end;
                     }
                 }
-                Event::Outbox => {}
-                Event::Timer => {
+                ConnectionEvent::Outbox => {}
+                ConnectionEvent::Timer => {
                     let now = Instant::now();
                     if std::mem::take(&mut self.connection.outbox.lock().sent) {
                         self.active = now;
                     }
                     if self.draining.is_some_and(|until| until <= now) {
-                        return End::Shutdown;
+                        return CloseReason::Shutdown;
                     }
                     if !self.stalled
                         && self
                             .partial_since
                             .is_some_and(|since| since + self.config.idle <= now)
                     {
-                        return End::SlowFrame;
+                        return CloseReason::SlowFrame;
                     }
                     if self.active + self.config.idle <= now {
-                        return End::Idle;
+                        return CloseReason::Idle;
                     }
                     let deadline = self.deadline();
                     timer.as_mut().reset(deadline);
                     self.armed = None;
                 }
-                Event::Shutdown => {
+                ConnectionEvent::Shutdown => {
                     let until = Instant::now() + self.config.linger;
                     self.draining = Some(until);
                     timer.as_mut().reset(until);
                     self.armed = None;
                 }
-                Event::EndOfStream => return End::Peer,
-                Event::Failed(error) => return End::Io(error),
+                ConnectionEvent::EndOfStream => return CloseReason::Peer,
+                ConnectionEvent::Failed(error) => return CloseReason::Io(error),
             }
         }
     }
@@ -773,12 +773,12 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         cx: &mut Context<'_>,
         timer: Pin<&mut tokio::time::Sleep>,
         cancelled: Pin<&mut impl Future<Output = ()>>,
-    ) -> Poll<Event> {
+    ) -> Poll<ConnectionEvent> {
         if !self.output.is_empty() {
             match Pin::new(&mut self.io).poll_write(cx, &self.output) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Event::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(Event::Sent(count)),
-                Poll::Ready(Err(error)) => return Poll::Ready(Event::Failed(error)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Sent(count)),
+                Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
                 Poll::Pending => {}
             }
         }
@@ -787,9 +787,9 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         if self.output.len() <= self.config.outbox_limit && !self.stalled && self.draining.is_none()
         {
             match self.poll_read(cx) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Event::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(Event::Received(count)),
-                Poll::Ready(Err(error)) => return Poll::Ready(Event::Failed(error)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(ConnectionEvent::EndOfStream),
+                Poll::Ready(Ok(count)) => return Poll::Ready(ConnectionEvent::Received(count)),
+                Poll::Ready(Err(error)) => return Poll::Ready(ConnectionEvent::Failed(error)),
                 Poll::Pending => {}
             }
         }
@@ -798,11 +798,11 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
             .as_ref()
             .is_some_and(|waker| waker.will_wake(cx.waker()));
         if (!armed || timer.is_elapsed()) && timer.poll(cx).is_ready() {
-            return Poll::Ready(Event::Timer);
+            return Poll::Ready(ConnectionEvent::Timer);
         }
         let stopping = self.connection.shared.stopping.load(Ordering::Acquire);
         if self.draining.is_none() && (!armed || stopping) && cancelled.poll(cx).is_ready() {
-            return Poll::Ready(Event::Shutdown);
+            return Poll::Ready(ConnectionEvent::Shutdown);
         }
         if !armed {
             self.armed = Some(cx.waker().clone());
@@ -810,7 +810,7 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         // This comes last, so that the task asks to be woken only if there is nothing left to do.
         let mut outbox = self.connection.outbox.lock();
         if !outbox.frames.is_empty() || !self.connection.is_open() {
-            return Poll::Ready(Event::Outbox);
+            return Poll::Ready(ConnectionEvent::Outbox);
         }
         match &mut outbox.waker {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -827,22 +827,26 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)
     }
 
-    fn received(&mut self, count: usize, local: &mut S::Local) -> Result<(), End> {
+    fn received(
+        &mut self,
+        count: usize,
+        local: &mut S::ConnectionState,
+    ) -> Result<(), CloseReason> {
         if !self.greeted {
             self.greeted = true;
             if self.input.first() == Some(&tls::HANDSHAKE) {
-                return Err(End::Tls);
+                return Err(CloseReason::Tls);
             }
         }
         if count >= self.read_size {
             self.read_size = (self.read_size * 2).min(READ_BUFFER_BUSY);
         }
         self.process(local)?;
-        self.charge()
+        self.account_buffer_memory()
     }
 
     /// Updates the shared count of buffer memory, if this buffer is larger than every connection may have.
-    fn charge(&mut self) -> Result<(), End> {
+    fn account_buffer_memory(&mut self) -> Result<(), CloseReason> {
         let needed = match self.input.capacity() {
             capacity if capacity > 2 * READ_BUFFER_BUSY => capacity,
             _ => 0,
@@ -860,14 +864,14 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         let all = before + needed - self.charged;
         self.charged = needed;
         if grown && all > self.config.max_incomplete {
-            return Err(End::Incomplete);
+            return Err(CloseReason::Incomplete);
         }
         Ok(())
     }
 
     /// Handles the complete frames in the buffer, and then the end of the batch. If there is too much unsent output,
     /// the other frames wait until it is written.
-    fn process(&mut self, local: &mut S::Local) -> Result<(), End> {
+    fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), CloseReason> {
         let mut done = 0;
         self.stalled = false;
         let end = loop {
@@ -878,7 +882,7 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
             match self.frame(done, local) {
                 Ok(0) => break Ok(()),
                 Ok(length) => done += length,
-                Err(error) => break Err(End::Decode(error)),
+                Err(error) => break Err(CloseReason::Decode(error)),
             }
         };
         if done > 0 {
@@ -888,7 +892,7 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
         }
         if self.input.is_empty() {
             self.partial_since = None;
-            if self.input.capacity() > BUFFER_KEPT {
+            if self.input.capacity() > MAX_RETAINED_BUFFER {
                 self.input = BytesMut::with_capacity(self.read_size);
             }
         } else if done > 0 || self.partial_since.is_none() {
@@ -898,7 +902,7 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
     }
 
     /// Handles the frame at `at` and returns its length; 0 if it is incomplete.
-    fn frame(&mut self, at: usize, local: &mut S::Local) -> Result<usize, DecodeError> {
+    fn frame(&mut self, at: usize, local: &mut S::ConnectionState) -> Result<usize, DecodeError> {
         let Some((length, rest)) = self.input[at..].split_first_chunk() else {
             return Ok(0);
         };
@@ -920,7 +924,7 @@ impl<S: Service, IO: AsyncRead + AsyncWrite + Unpin> Task<'_, S, IO> {
             ));
             return Ok(4 + length);
         }
-        let request = Request {
+        let request = RequestView {
             header,
             body,
             serialize_type,

@@ -1,7 +1,7 @@
 //! Probes and metrics over HTTP.
 //!
 //! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the broker's threads are
-//! busy or its disk hangs. [`Health`] provides the content of the answers. Only its metrics may block.
+//! busy or its disk hangs. [`HealthCheck`] provides the content of the answers. Only its metrics may block.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,16 +32,16 @@ const MAX_CONNECTIONS: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// At the end, metrics that are being collected get this time. A disk that hangs must not keep the process alive.
-const METRICS_END: Duration = Duration::from_secs(1);
+const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The paths that are missing without the port, for messages.
-const SERVED: &str = "/livez, /readyz, /startupz and /metrics";
+const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 
 /// Content type of the metrics.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The state of a process. The text of an error is the body of the answer.
-pub trait Health: Send + Sync + 'static {
+pub trait HealthCheck: Send + Sync + 'static {
     fn live(&self) -> Result<(), String>;
     fn ready(&self) -> Result<(), String>;
     fn started(&self) -> Result<(), String>;
@@ -51,20 +51,20 @@ pub trait Health: Send + Sync + 'static {
 
 /// A running HTTP server. Dropping it stops it.
 #[derive(Debug)]
-pub struct Server {
+pub struct ProbeServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Server {
+impl ProbeServer {
     /// The address on which it listens, with the real port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for Server {
+impl Drop for ProbeServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
@@ -75,20 +75,23 @@ impl Drop for Server {
 }
 
 /// Binds `address` and serves on a new thread until the result is dropped.
-pub fn serve(address: SocketAddr, health: Arc<dyn Health>) -> io::Result<Server> {
+pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<ProbeServer> {
     let (listener, address) = listen::bind(address)?;
     start(listener, address, health, false)
 }
 
 /// The same for the default port. RocketMQ's own servers have no such port, so it must not disturb others. If the port
 /// is in use, nothing is served. If another server of ours is configured to use the port, it gets it, even later.
-pub fn serve_by_default(address: SocketAddr, health: Arc<dyn Health>) -> Option<Server> {
+pub fn serve_on_default_port(
+    address: SocketAddr,
+    health: Arc<dyn HealthCheck>,
+) -> Option<ProbeServer> {
     let started = listen::bind_if_free(address)
         .and_then(|(listener, address)| start(listener, address, health, true));
     started
         .inspect_err(|error| {
             tracing::warn!(
-                "{SERVED} are not available, because port {} cannot be used ({error}). Set httpPort to another port, or to 0 for none",
+                "{SERVED_PATHS} are not available, because port {} cannot be used ({error}). Set httpPort to another port, or to 0 for none",
                 address.port()
             );
         })
@@ -98,9 +101,9 @@ pub fn serve_by_default(address: SocketAddr, health: Arc<dyn Health>) -> Option<
 fn start(
     listener: std::net::TcpListener,
     address: SocketAddr,
-    health: Arc<dyn Health>,
+    health: Arc<dyn HealthCheck>,
     gives_way: bool,
-) -> io::Result<Server> {
+) -> io::Result<ProbeServer> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -110,14 +113,14 @@ fn start(
         .name("http".to_owned())
         .spawn(move || {
             runtime.block_on(async {
-                let given_up = gives_way.then(GivenUp::default);
+                let given_up = gives_way.then(PortRelease::default);
                 if let Err(error) = accept_loop(listener, health, stop, given_up).await {
                     tracing::error!(%error, "HTTP server failed");
                 }
             });
-            runtime.shutdown_timeout(METRICS_END);
+            runtime.shutdown_timeout(METRICS_SHUTDOWN_TIMEOUT);
         })?;
-    Ok(Server {
+    Ok(ProbeServer {
         address,
         shutdown,
         thread: Some(thread),
@@ -126,12 +129,12 @@ fn start(
 
 /// Handles requests to release a default port.
 #[derive(Clone, Default)]
-struct GivenUp {
+struct PortRelease {
     asked: CancellationToken,
     closed: CancellationToken,
 }
 
-impl GivenUp {
+impl PortRelease {
     /// Answers when the port is free.
     async fn release(&self) -> Response<Full<Bytes>> {
         self.asked.cancel();
@@ -142,9 +145,9 @@ impl GivenUp {
 
 async fn accept_loop(
     listener: std::net::TcpListener,
-    health: Arc<dyn Health>,
+    health: Arc<dyn HealthCheck>,
     shutdown: CancellationToken,
-    given_up: Option<GivenUp>,
+    given_up: Option<PortRelease>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let port = listener.local_addr()?.port();
@@ -161,7 +164,7 @@ async fn accept_loop(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    make_room(&mut open);
+                    evict_connection(&mut open);
                     let (health, collector) = (Arc::clone(&health), Arc::clone(&collector));
                     // Only programs on this machine can need the port.
                     let local = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
@@ -173,7 +176,7 @@ async fn accept_loop(
                             async move {
                                 Ok::<_, Infallible>(match release {
                                     Some(given_up) => given_up.release().await,
-                                    None => answer(&request, health, collector).await,
+                                    None => handle_request(&request, health, collector).await,
                                 })
                             }
                         });
@@ -199,7 +202,7 @@ async fn accept_loop(
     }
     drop(listener);
     tracing::warn!(
-        "{SERVED} are no longer available: another server on this machine is configured to use port {port}. Set httpPort to another port"
+        "{SERVED_PATHS} are no longer available: another server on this machine is configured to use port {port}. Set httpPort to another port"
     );
     if let Some(given_up) = given_up {
         given_up.closed.cancel();
@@ -212,7 +215,7 @@ async fn accept_loop(
 }
 
 /// At the limit, closes the oldest connection of the host that has the most.
-fn make_room(open: &mut Vec<(IpAddr, AbortHandle)>) {
+fn evict_connection(open: &mut Vec<(IpAddr, AbortHandle)>) {
     open.retain(|(_, task)| !task.is_finished());
     let of_same_host = |at: &usize| open.iter().filter(|(ip, _)| *ip == open[*at].0).count();
     if open.len() >= MAX_CONNECTIONS
@@ -224,7 +227,7 @@ fn make_room(open: &mut Vec<(IpAddr, AbortHandle)>) {
 
 /// Collects the metrics on a thread that may block, when nobody else does. If the client gives up, the permit stays
 /// taken until the thread is done.
-async fn metrics(health: Arc<dyn Health>, collector: Arc<Semaphore>) -> Option<String> {
+async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Option<String> {
     let permit = collector.acquire_owned().await.ok()?;
     let collect = move || {
         let _permit = permit;
@@ -233,9 +236,9 @@ async fn metrics(health: Arc<dyn Health>, collector: Arc<Semaphore>) -> Option<S
     tokio::task::spawn_blocking(collect).await.ok()
 }
 
-async fn answer(
+async fn handle_request(
     request: &Request<Incoming>,
-    health: Arc<dyn Health>,
+    health: Arc<dyn HealthCheck>,
     collector: Arc<Semaphore>,
 ) -> Response<Full<Bytes>> {
     let text = |status: StatusCode, text: String, kind: &'static str| {
@@ -278,9 +281,9 @@ mod tests {
 
     use super::*;
 
-    struct Stub;
+    struct StubHealthCheck;
 
-    impl Health for Stub {
+    impl HealthCheck for StubHealthCheck {
         fn live(&self) -> Result<(), String> {
             Ok(())
         }
@@ -314,12 +317,12 @@ mod tests {
     }
 
     /// Its metrics wait for a disk that hangs.
-    struct Hanging {
+    struct HangingHealthCheck {
         asked: std::sync::mpsc::Sender<()>,
         disk: parking_lot::Mutex<()>,
     }
 
-    impl Health for Hanging {
+    impl HealthCheck for HangingHealthCheck {
         fn live(&self) -> Result<(), String> {
             Ok(())
         }
@@ -339,7 +342,7 @@ mod tests {
     #[test]
     fn probes_are_answered_while_any_number_of_connections_wait_for_metrics() {
         let (asked, heard) = std::sync::mpsc::channel();
-        let health = Arc::new(Hanging {
+        let health = Arc::new(HangingHealthCheck {
             asked,
             disk: parking_lot::Mutex::new(()),
         });
@@ -362,7 +365,7 @@ mod tests {
 
     #[test]
     fn probes_and_metrics_are_answered_and_the_thread_ends_with_its_handle() {
-        let server = serve("127.0.0.1:0".parse().unwrap(), Arc::new(Stub)).unwrap();
+        let server = serve("127.0.0.1:0".parse().unwrap(), Arc::new(StubHealthCheck)).unwrap();
         let get = |path: &str| get(server.address(), path);
         assert_eq!(get("/livez"), ("200".to_owned(), "ok\n".to_owned()));
         assert_eq!(
@@ -380,13 +383,13 @@ mod tests {
     #[test]
     fn a_port_that_nobody_asked_for_goes_to_whoever_was_told_to_use_it() {
         let anywhere = "127.0.0.1:0".parse().unwrap();
-        let by_default = serve_by_default(anywhere, Arc::new(Stub)).unwrap();
+        let by_default = serve_on_default_port(anywhere, Arc::new(StubHealthCheck)).unwrap();
         let port = by_default.address();
         assert!(
-            serve_by_default(port, Arc::new(Stub)).is_none(),
+            serve_on_default_port(port, Arc::new(StubHealthCheck)).is_none(),
             "another default has no better claim"
         );
-        let asked = serve(port, Arc::new(Stub)).unwrap();
+        let asked = serve(port, Arc::new(StubHealthCheck)).unwrap();
         assert_eq!(asked.address(), port);
         assert!(
             listen::bind(port).is_err(),

@@ -1,26 +1,26 @@
 //! Connections that speak RocketMQ's remoting [`protocol`].
 //!
-//! [`server`] and [`client`] exchange frames over tokio, and [`within`] does so inside one process.
+//! [`server`] and [`client`] exchange frames over tokio, and [`in_process`] does so inside one process.
 //! [`resolver`] resolves names, [`listen`] opens ports, [`tls`] encrypts connections and
 //! [`signature`] signs requests. [`http`] serves probes and [`metrics`].
 
 pub mod client;
 pub mod connection;
+pub mod fingerprint;
 pub mod http;
+pub mod in_process;
 pub mod listen;
+pub mod log_throttle;
 pub mod metrics;
-pub mod outage;
 pub mod resolver;
 pub mod server;
 pub mod signature;
-pub mod stamp;
 pub mod tls;
-pub mod within;
 
 pub use client::{ClientConfig, RemotingClient};
-pub use connection::{Connection, InvokeError, Request};
-pub use outage::Outage;
-pub use resolver::Resolver;
-pub use server::{ServerConfig, Service, serve};
+pub use connection::{Connection, InvokeError, RequestView};
+pub use log_throttle::LogThrottle;
+pub use resolver::HostResolver;
+pub use server::{RemotingService, ServerConfig, serve};
 pub use signature::Credentials;
-pub use tls::Tls;
+pub use tls::TlsContext;

@@ -2,7 +2,7 @@
 //!
 //! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If a port is in use by one of
 //! our servers only because it is that server's default, a server that is configured to use the port gets it, see
-//! [`crate::http::serve_by_default`].
+//! [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use socket2::{Domain, Socket, Type};
 const BACKLOG: i32 = 1024;
 
 /// Limit for the answer of a server that holds a default port. It has a thread only for this, so it answers at once.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP method of the request to release a port. No web page can make a browser send it.
 pub(crate) const RELEASE: &str = "RELEASE";
@@ -77,8 +77,8 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
 fn is_released(address: SocketAddr) -> bool {
     let ask = |ip: IpAddr| -> io::Result<bool> {
         let at = SocketAddr::new(ip, address.port());
-        let mut stream = TcpStream::connect_timeout(&at, ROOM_TIMEOUT)?;
-        stream.set_read_timeout(Some(ROOM_TIMEOUT))?;
+        let mut stream = TcpStream::connect_timeout(&at, PORT_RELEASE_TIMEOUT)?;
+        stream.set_read_timeout(Some(PORT_RELEASE_TIMEOUT))?;
         write!(
             stream,
             "{RELEASE} / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"

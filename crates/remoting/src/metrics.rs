@@ -15,16 +15,16 @@ use prometheus_client::registry::{Metric, Registry};
 use protocol::request_code;
 
 /// Names and values of the labels of one series.
-pub type Labels = Vec<(&'static str, String)>;
+pub type MetricLabels = Vec<(&'static str, String)>;
 
 /// The content of one answer to `/metrics`, in OpenMetrics format. Names of counters are given without `_total`, which
 /// the format adds.
 #[derive(Debug)]
-pub struct Page(Registry);
+pub struct MetricsPage(Registry);
 
-impl Page {
+impl MetricsPage {
     /// Every series of the page gets these labels.
-    pub fn new(labels: Labels) -> Self {
+    pub fn new(labels: MetricLabels) -> Self {
         let labels = labels.into_iter();
         Self(Registry::with_labels(
             labels.map(|(name, value)| (name.into(), value.into())),
@@ -36,7 +36,7 @@ impl Page {
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
     {
-        self.gauges(name, help, vec![(Labels::new(), value)]);
+        self.gauges(name, help, vec![(MetricLabels::new(), value)]);
     }
 
     /// Adds 1 for true and 0 for false.
@@ -45,11 +45,11 @@ impl Page {
     }
 
     /// Adds one such value for each combination of labels. Without any, the answer still describes the metric.
-    pub fn gauges<V>(&mut self, name: &str, help: &str, rows: Vec<(Labels, V)>)
+    pub fn gauges<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
     {
-        self.0.register(name, help, Gauges(rows));
+        self.0.register(name, help, GaugeSeries(rows));
     }
 
     /// Adds a value that only grows.
@@ -57,30 +57,31 @@ impl Page {
     where
         V: EncodeCounterValue + Debug + Send + Sync + 'static,
     {
-        self.counters(name, help, vec![(Labels::new(), value)]);
+        self.counters(name, help, vec![(MetricLabels::new(), value)]);
     }
 
     /// Adds one such value for each combination of labels.
-    pub fn counters<V>(&mut self, name: &str, help: &str, rows: Vec<(Labels, V)>)
+    pub fn counters<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeCounterValue + Debug + Send + Sync + 'static,
     {
-        self.0.register(name, help, Counters(rows));
+        self.0.register(name, help, CounterSeries(rows));
     }
 
     /// Adds a histogram: the upper bound of each bucket with the number of its values, and the sum of all values.
     pub fn histogram(&mut self, name: &str, help: &str, buckets: Vec<(f64, u64)>, sum: f64) {
-        self.0.register(name, help, Buckets { buckets, sum });
+        self.0
+            .register(name, help, HistogramBuckets { buckets, sum });
     }
 
     /// Adds a metric that is kept between two answers.
-    pub fn kept(&mut self, name: &str, help: &str, metric: impl Metric) {
+    pub fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
         self.0.register(name, help, metric);
     }
 
     /// Adds the number of requests, with the name of their code as label.
-    pub fn requests(&mut self, name: &str, help: &str, requests: &Requests) {
-        self.kept(name, help, requests.0.clone());
+    pub fn requests(&mut self, name: &str, help: &str, requests: &RequestCounter) {
+        self.register(name, help, requests.0.clone());
     }
 
     /// The text of the answer.
@@ -94,26 +95,26 @@ impl Page {
 
 /// Counts requests by their code.
 #[derive(Debug, Default)]
-pub struct Requests(Family<Code, Counter<u64, AtomicU64>>);
+pub struct RequestCounter(Family<RequestCodeLabel, Counter<u64, AtomicU64>>);
 
 /// The number of these labels is limited: all unknown codes share one.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Code {
+struct RequestCodeLabel {
     code: &'static str,
 }
 
-impl Requests {
+impl RequestCounter {
     /// Counts a request with this code.
     pub fn count(&self, code: i32) {
         let code = request_code::name(code);
-        self.0.get_or_create(&Code { code }).inc();
+        self.0.get_or_create(&RequestCodeLabel { code }).inc();
     }
 }
 
 #[derive(Debug)]
-struct Gauges<V>(Vec<(Labels, V)>);
+struct GaugeSeries<V>(Vec<(MetricLabels, V)>);
 
-impl<V: EncodeGaugeValue> EncodeMetric for Gauges<V> {
+impl<V: EncodeGaugeValue> EncodeMetric for GaugeSeries<V> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(labels, value)| {
             if labels.is_empty() {
@@ -129,9 +130,9 @@ impl<V: EncodeGaugeValue> EncodeMetric for Gauges<V> {
 }
 
 #[derive(Debug)]
-struct Counters<V>(Vec<(Labels, V)>);
+struct CounterSeries<V>(Vec<(MetricLabels, V)>);
 
-impl<V: EncodeCounterValue> EncodeMetric for Counters<V> {
+impl<V: EncodeCounterValue> EncodeMetric for CounterSeries<V> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(labels, value)| {
             if labels.is_empty() {
@@ -148,12 +149,12 @@ impl<V: EncodeCounterValue> EncodeMetric for Counters<V> {
 }
 
 #[derive(Debug)]
-struct Buckets {
+struct HistogramBuckets {
     buckets: Vec<(f64, u64)>,
     sum: f64,
 }
 
-impl EncodeMetric for Buckets {
+impl EncodeMetric for HistogramBuckets {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let count = self.buckets.iter().map(|(_, count)| count).sum();
         encoder.encode_histogram::<NoLabelSet>(self.sum, count, &self.buckets, None)

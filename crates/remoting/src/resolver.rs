@@ -33,11 +33,11 @@ pub fn addresses(list: &str) -> Vec<String> {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Resolver {
+pub struct HostResolver {
     hosts_file: Option<PathBuf>,
 }
 
-impl Resolver {
+impl HostResolver {
     pub fn from_env() -> Self {
         Self {
             hosts_file: std::env::var_os(HOSTS_FILE_ENV)
@@ -187,7 +187,7 @@ mod tests {
     async fn the_file_is_read_at_each_look_up() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("hosts");
-        let resolver = Resolver::with_hosts_file(&path);
+        let resolver = HostResolver::with_hosts_file(&path);
         std::fs::write(&path, "127.0.0.7 broker.test\n").unwrap();
         assert_eq!(
             resolver.lookup("broker.test:10911").await.unwrap(),

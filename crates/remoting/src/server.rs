@@ -9,14 +9,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::Shared;
-pub use crate::connection::{Connection, Request};
+use crate::connection::SharedConnectionState;
+pub use crate::connection::{Connection, RequestView};
 use crate::listen::canonical;
-use crate::tls::{Refused, Stream, Tls};
+use crate::tls::{MaybeTlsStream, RejectedConnection, TlsContext};
 use protocol::{MAX_FRAME, RemotingCommand, response_code};
 
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would not help.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Limits of a server or a client.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct ServerConfig {
     /// How long queued output is still written after a shutdown was requested. Default: 1 s.
     pub linger: Duration,
     /// Certificates, if connections with TLS are accepted. Default: none.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<TlsContext>>,
 }
 
 impl Default for ServerConfig {
@@ -58,9 +58,9 @@ impl Default for ServerConfig {
 }
 
 /// Handles the requests of a server. All calls for one connection come from its own task, in order.
-pub trait Service: Send + Sync + 'static {
+pub trait RemotingService: Send + Sync + 'static {
     /// State of a connection, owned by its task.
-    type Local: Default + Send;
+    type ConnectionState: Default + Send;
 
     fn opened(&self, _connection: &Arc<Connection>) {}
 
@@ -70,8 +70,8 @@ pub trait Service: Send + Sync + 'static {
     fn request(
         &self,
         connection: &Arc<Connection>,
-        local: &mut Self::Local,
-        request: Request<'_>,
+        local: &mut Self::ConnectionState,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     );
 
@@ -79,29 +79,29 @@ pub trait Service: Send + Sync + 'static {
     fn batch_end(
         &self,
         _connection: &Arc<Connection>,
-        _local: &mut Self::Local,
+        _local: &mut Self::ConnectionState,
         _out: &mut BytesMut,
     ) {
     }
 
-    fn closed(&self, _connection: &Arc<Connection>, _local: &mut Self::Local) {}
+    fn closed(&self, _connection: &Arc<Connection>, _local: &mut Self::ConnectionState) {}
 }
 
 /// Serves until `shutdown`. Then it accepts no more connections, closes the open ones and waits for their tasks.
-pub async fn serve<S: Service>(
+pub async fn serve<S: RemotingService>(
     listener: TcpListener,
     config: ServerConfig,
     service: Arc<S>,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
     let config = Arc::new(config);
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            Some(ended) = tasks.join_next() => note_end(ended),
+            Some(ended) = tasks.join_next() => log_task_exit(ended),
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
                     if tasks.len() >= config.max_connections {
@@ -117,7 +117,7 @@ pub async fn serve<S: Service>(
                     tracing::warn!(%error, "accept failed");
                     tokio::select! {
                         () = shutdown.cancelled() => break,
-                        () = tokio::time::sleep(ACCEPT_PAUSE) => {}
+                        () = tokio::time::sleep(ACCEPT_BACKOFF) => {}
                     }
                 }
             },
@@ -126,28 +126,28 @@ pub async fn serve<S: Service>(
     drop(listener);
     shared.stop();
     while let Some(ended) = tasks.join_next().await {
-        note_end(ended);
+        log_task_exit(ended);
     }
     Ok(())
 }
 
-fn note_end(ended: Result<(), tokio::task::JoinError>) {
+fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended {
         tracing::error!(%error, "a connection's task failed");
     }
 }
 
 /// Tells a client without TLS why it gets no other answer. If the connection were closed instead, the client could not know.
-struct TlsRequired;
+struct TlsRequiredService;
 
-impl Service for TlsRequired {
-    type Local = ();
+impl RemotingService for TlsRequiredService {
+    type ConnectionState = ();
 
     fn request(
         &self,
         _connection: &Arc<Connection>,
         _local: &mut (),
-        request: Request<'_>,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
         let remark = "this server accepts only connections with TLS (tls.server.mode=enforcing). Java clients use it with -Dtls.enable=true, rocketctl with --tls";
@@ -156,10 +156,10 @@ impl Service for TlsRequired {
     }
 }
 
-async fn serve_tcp<S: Service>(
+async fn serve_tcp<S: RemotingService>(
     stream: TcpStream,
     config: &ServerConfig,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnectionState>,
     service: &S,
 ) {
     // The peer may have disconnected already.
@@ -170,14 +170,14 @@ async fn serve_tcp<S: Service>(
         tracing::debug!(%peer, %error, "TCP_NODELAY not set");
     }
     let stream = match &config.tls {
-        None => Stream::Plain(stream),
+        None => MaybeTlsStream::Plain(stream),
         Some(tls) => tokio::select! {
             () = shared.stopped() => return,
-            accepted = tokio::time::timeout(config.idle, tls.accept_or_tell(stream)) => match accepted {
+            accepted = tokio::time::timeout(config.idle, tls.accept_or_log(stream)) => match accepted {
                 Ok(Ok(stream)) => stream,
-                Ok(Err(Refused { plain: Some(stream), .. })) => {
+                Ok(Err(RejectedConnection { plain: Some(stream), .. })) => {
                     let connection = Connection::new(canonical(peer), canonical(local), config, shared, None);
-                    let told = crate::connection::run_over(&connection, Stream::Plain(stream), config, &TlsRequired);
+                    let told = crate::connection::run_over(&connection, MaybeTlsStream::Plain(stream), config, &TlsRequiredService);
                     return Box::pin(told).await;
                 }
                 Ok(Err(_)) | Err(_) => return,
@@ -185,6 +185,6 @@ async fn serve_tcp<S: Service>(
         },
     };
     let connection = Connection::new(canonical(peer), canonical(local), config, shared, None);
-    connection.certify(stream.is_certified());
+    connection.set_peer_certified(stream.is_certified());
     crate::connection::run_over(&connection, stream, config, service).await;
 }

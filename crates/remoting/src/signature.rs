@@ -47,7 +47,7 @@ impl Credentials {
         if let Some(token) = &self.security_token {
             fields.insert(SECURITY_TOKEN.to_owned(), token.clone());
         }
-        let mut mac = Secret::new(&self.secret_key).0;
+        let mut mac = SigningKey::new(&self.secret_key).0;
         for value in fields.values() {
             mac.update(value.as_bytes());
         }
@@ -59,22 +59,22 @@ impl Credentials {
 
 /// A user's secret, prepared for checks.
 #[derive(Clone)]
-pub struct Secret(Hmac<Sha1>);
+pub struct SigningKey(Hmac<Sha1>);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SigningKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }
 }
 
-impl Secret {
+impl SigningKey {
     pub fn new(text: &str) -> Self {
         // A key of any length is valid, so this never returns the default.
         Self(Hmac::new_from_slice(text.as_bytes()).unwrap_or_else(|_| Hmac::new(&[0; 64].into())))
     }
 }
 
-impl Secret {
+impl SigningKey {
     /// The signature of the owner of this secret for a text, in Base64.
     pub fn sign(&self, text: &str) -> String {
         let mut mac = self.0.clone();
@@ -98,7 +98,7 @@ impl Secret {
 
 /// The fields of a request that concern its signature.
 #[derive(Debug)]
-pub struct Signed<'a> {
+pub struct SignedRequest<'a> {
     /// Name and value of each field but the signature, sorted by name.
     fields: Vec<(RawText<'a>, RawText<'a>)>,
     access_key: Option<RawText<'a>>,
@@ -106,7 +106,7 @@ pub struct Signed<'a> {
     body: &'a [u8],
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedRequest<'a> {
     pub fn read(header: &HeaderView<'a>, body: &'a [u8]) -> Self {
         let mut signed = Self {
             fields: Vec::with_capacity(20),
@@ -140,7 +140,7 @@ impl<'a> Signed<'a> {
     }
 
     /// Whether the owner of this secret has signed exactly this request.
-    pub fn is_by(&mut self, secret: &Secret) -> bool {
+    pub fn is_signed_by(&mut self, secret: &SigningKey) -> bool {
         let Some(signature) = self.signature else {
             return false;
         };
@@ -154,7 +154,7 @@ impl<'a> Signed<'a> {
             || self.fields.iter().any(odd) && self.matches(secret, &signature, false)
     }
 
-    fn matches(&self, secret: &Secret, signature: &[u8], whole: bool) -> bool {
+    fn matches(&self, secret: &SigningKey, signature: &[u8], whole: bool) -> bool {
         let mut content = Vec::with_capacity(1024);
         for (name, value) in &self.fields {
             if whole || !name.eq_bytes(UNIQUE_KEY_QUERY) {
@@ -186,9 +186,9 @@ mod tests {
     fn is_valid(frame: &[u8], secret: &str) -> bool {
         let (kind, header, body) = split_frame(&frame[4..]).unwrap();
         let header = HeaderView::parse(kind, header).unwrap();
-        let mut signed = Signed::read(&header, body);
+        let mut signed = SignedRequest::read(&header, body);
         assert_eq!(signed.access_key().as_deref(), Some("RocketMQ"));
-        signed.is_by(&Secret::new(secret))
+        signed.is_signed_by(&SigningKey::new(secret))
     }
 
     #[test]
@@ -235,7 +235,7 @@ mod tests {
         let shown = format!(
             "{:?} {:?}",
             credentials("12345678"),
-            Secret::new("12345678")
+            SigningKey::new("12345678")
         );
         assert!(
             shown.contains("RocketMQ") && !shown.contains("1234"),

@@ -2,7 +2,7 @@
 //! connection decides.
 //!
 //! [`Tls`] has the certificates of a process. It reads them again when their files change; open connections stay open.
-//! [`Stream`] is a connection that may be encrypted.
+//! [`MaybeTlsStream`] is a connection that may be encrypted.
 
 mod certificates;
 mod settings;
@@ -22,36 +22,36 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, rustls};
 use tokio_util::sync::CancellationToken;
 
 pub use self::certificates::verify_mutual;
-pub use self::settings::{ClientAuth, Error, Files, Mode, Settings};
-use self::stream::Socket;
-pub use self::stream::{Encrypted, Stream};
-use crate::stamp::Stamp;
+pub use self::settings::{CertificateFiles, ClientAuth, TlsMode, TlsSettings, TlsSetupError};
+use self::stream::TlsTransport;
+pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
+use crate::fingerprint::FileFingerprint;
 
 /// First byte of a TLS connection. No valid frame begins with it, because its length would be 369 MB.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// A handshake that takes longer fails, as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which the files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const SECONDS_OF_A_DAY: i64 = 86_400;
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const SECONDS_PER_DAY: i64 = 86_400;
 /// The log names an address that is refused again after this time, and at most so many in that time.
-const NAME_EVERY: Duration = Duration::from_mins(1);
-const MAX_NAMED: usize = 100;
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_LOGGED_ADDRESSES: usize = 100;
 
 /// The configuration of one side, and when its certificate expires.
-struct Loaded<T> {
+struct LoadedTlsConfig<T> {
     config: Arc<T>,
     /// Seconds since 1970; `None` without a certificate from a file.
     expires: Option<i64>,
 }
 
-impl<T> Loaded<T> {
+impl<T> LoadedTlsConfig<T> {
     /// Refuses an expired certificate in place of one that is still valid.
-    fn check_expiry(&self, old: &Self, files: &Files) -> Result<(), Error> {
+    fn check_expiry(&self, old: &Self, files: &CertificateFiles) -> Result<(), TlsSetupError> {
         let now = unix_seconds();
         let is_over = |expires: Option<i64>| expires.is_some_and(|at| at <= now);
         if is_over(self.expires) && !is_over(old.expires) {
-            return Err(Error::Unusable {
+            return Err(TlsSetupError::Unusable {
                 path: files.certificate.clone().unwrap_or_default(),
                 reason: "the certificate has expired".to_owned(),
             });
@@ -62,7 +62,7 @@ impl<T> Loaded<T> {
 
 /// The certificate, key and authority of a client as texts in PEM format.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Pem {
+pub struct PemBundle {
     pub certificate: String,
     pub key: String,
     /// The authority of the servers. Without it every server is accepted.
@@ -76,13 +76,13 @@ pub fn expires(certificate: &str) -> Option<i64> {
 
 /// A connection that was refused.
 #[derive(Debug)]
-pub struct Refused {
+pub struct RejectedConnection {
     reason: io::Error,
     /// The connection, if it does not use TLS. Its client can still be told so.
     pub(crate) plain: Option<TcpStream>,
 }
 
-impl From<io::Error> for Refused {
+impl From<io::Error> for RejectedConnection {
     fn from(reason: io::Error) -> Self {
         let plain = None;
         Self { reason, plain }
@@ -91,17 +91,17 @@ impl From<io::Error> for Refused {
 
 /// When the log has last named an address that was refused.
 #[derive(Default)]
-struct Named(HashMap<IpAddr, Instant>);
+struct RejectionLogThrottle(HashMap<IpAddr, Instant>);
 
-impl Named {
+impl RejectionLogThrottle {
     fn is_due(&mut self, address: IpAddr, now: Instant) -> bool {
-        if self.0.len() >= MAX_NAMED {
+        if self.0.len() >= MAX_LOGGED_ADDRESSES {
             self.0
-                .retain(|_, told| now.duration_since(*told) < NAME_EVERY);
+                .retain(|_, told| now.duration_since(*told) < REJECTION_LOG_INTERVAL);
         }
         match self.0.get(&address) {
-            Some(told) => now.duration_since(*told) >= NAME_EVERY,
-            None => self.0.len() < MAX_NAMED,
+            Some(told) => now.duration_since(*told) >= REJECTION_LOG_INTERVAL,
+            None => self.0.len() < MAX_LOGGED_ADDRESSES,
         }
         .then(|| self.0.insert(address, now))
         .is_some()
@@ -109,32 +109,32 @@ impl Named {
 }
 
 /// TLS of one process.
-pub struct Tls {
-    settings: Settings,
-    server: Option<RwLock<Loaded<rustls::ServerConfig>>>,
+pub struct TlsContext {
+    settings: TlsSettings,
+    server: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
     /// For slaves and members of a group, if they need a certificate.
-    peers: Option<RwLock<Loaded<rustls::ServerConfig>>>,
-    client: Option<RwLock<Loaded<rustls::ClientConfig>>>,
-    seen: Mutex<Vec<Stamp>>,
+    peers: Option<RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    client: Option<RwLock<LoadedTlsConfig<rustls::ClientConfig>>>,
+    seen: Mutex<Vec<FileFingerprint>>,
     failed: AtomicU64,
-    named: Mutex<Named>,
+    named: Mutex<RejectionLogThrottle>,
 }
 
-impl std::fmt::Debug for Tls {
+impl std::fmt::Debug for TlsContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.settings.fmt(f)
     }
 }
 
-impl Tls {
+impl TlsContext {
     /// For a server: it accepts connections, and may open some to other servers.
-    pub fn of_server(settings: Settings) -> Result<Arc<Self>, Error> {
-        let accepts = settings.mode != Mode::Disabled;
+    pub fn for_server(settings: TlsSettings) -> Result<Arc<Self>, TlsSetupError> {
+        let accepts = settings.mode != TlsMode::Disabled;
         Self::load(settings, accepts).map(Arc::new)
     }
 
     /// For a program that only opens connections. It needs none of the server's files.
-    pub fn of_client(settings: Settings) -> Result<Arc<Self>, Error> {
+    pub fn for_client(settings: TlsSettings) -> Result<Arc<Self>, TlsSetupError> {
         Self::load(settings, false).map(Arc::new)
     }
 
@@ -144,16 +144,16 @@ impl Tls {
     }
 
     /// For a program that only opens connections, and has its certificate in memory.
-    pub fn of_pem(texts: &Pem) -> Result<Arc<Self>, Error> {
-        let client = certificates::client_of(texts)?;
+    pub fn from_pem(texts: &PemBundle) -> Result<Arc<Self>, TlsSetupError> {
+        let client = certificates::client_from_pem(texts)?;
         Ok(Arc::new(Self::without_files(Some(client))))
     }
 
-    fn without_files(client: Option<Loaded<rustls::ClientConfig>>) -> Self {
+    fn without_files(client: Option<LoadedTlsConfig<rustls::ClientConfig>>) -> Self {
         Self {
-            settings: Settings {
-                mode: Mode::Disabled,
-                ..Settings::default()
+            settings: TlsSettings {
+                mode: TlsMode::Disabled,
+                ..TlsSettings::default()
             },
             server: None,
             peers: None,
@@ -164,9 +164,9 @@ impl Tls {
         }
     }
 
-    fn load(settings: Settings, accepts: bool) -> Result<Self, Error> {
+    fn load(settings: TlsSettings, accepts: bool) -> Result<Self, TlsSetupError> {
         // The stamps come first. A change during the reading is then noticed afterwards.
-        let seen = stamps(&settings);
+        let seen = file_fingerprints(&settings);
         let server = match accepts {
             true => Some(RwLock::new(certificates::server(&settings)?)),
             false => None,
@@ -191,7 +191,7 @@ impl Tls {
     }
 
     /// Whether connections to other servers are encrypted.
-    pub fn connects(&self) -> bool {
+    pub fn encrypts_outbound(&self) -> bool {
         self.client.is_some()
     }
 
@@ -202,8 +202,8 @@ impl Tls {
     }
 
     /// Whether connections without TLS are refused.
-    pub fn enforces(&self) -> bool {
-        self.settings.mode == Mode::Enforcing
+    pub fn is_enforcing(&self) -> bool {
+        self.settings.mode == TlsMode::Enforcing
     }
 
     /// Whether other servers need a certificate, even if clients need none.
@@ -213,15 +213,15 @@ impl Tls {
 
     /// Whether this server verifies other servers, on incoming and on outgoing connections.
     pub fn is_mutual(&self) -> bool {
-        let Settings {
+        let TlsSettings {
             server,
             client,
             client_auth,
             ..
         } = &self.settings;
         let verifies_all =
-            self.enforces() && server.verifies && *client_auth == ClientAuth::Require;
-        (self.checks_peers() || verifies_all) && self.connects() && client.verifies
+            self.is_enforcing() && server.verifies && *client_auth == ClientAuth::Require;
+        (self.checks_peers() || verifies_all) && self.encrypts_outbound() && client.verifies
     }
 
     /// When the first of the certificates from files expires, in seconds since 1970.
@@ -232,24 +232,26 @@ impl Tls {
     }
 
     /// Number of connections that were refused: failed handshakes, and connections without TLS if it is required.
-    pub fn failed(&self) -> u64 {
+    pub fn rejected_count(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
     /// Reads the files again if they have changed. If they cannot be used, the previous certificates stay in use.
     /// Blocks.
-    pub fn refresh(&self) -> Result<bool, Error> {
-        let now = stamps(&self.settings);
+    pub fn refresh(&self) -> Result<bool, TlsSetupError> {
+        let now = file_fingerprints(&self.settings);
         if std::mem::replace(&mut *self.seen.lock(), now.clone()) == now {
             return Ok(false);
         }
         let server = self.server.as_ref();
-        let server = server.map(|s| Ok::<_, Error>((s, certificates::server(&self.settings)?)));
+        let server =
+            server.map(|s| Ok::<_, TlsSetupError>((s, certificates::server(&self.settings)?)));
         let peers = self.peers.as_ref();
-        let peers =
-            peers.map(|p| Ok::<_, Error>((p, certificates::server_for_peers(&self.settings)?)));
+        let peers = peers
+            .map(|p| Ok::<_, TlsSetupError>((p, certificates::server_for_peers(&self.settings)?)));
         let client = self.client.as_ref();
-        let client = client.map(|c| Ok::<_, Error>((c, certificates::client(&self.settings)?)));
+        let client =
+            client.map(|c| Ok::<_, TlsSetupError>((c, certificates::client(&self.settings)?)));
         let (server, peers) = (server.transpose()?, peers.transpose()?);
         let client = client.transpose()?;
         if let Some((old, new)) = &server {
@@ -276,7 +278,7 @@ impl Tls {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             }
             let tls = Arc::clone(&self);
             match tokio::task::spawn_blocking(move || tls.refresh()).await {
@@ -294,13 +296,13 @@ impl Tls {
     }
 
     fn warn_of_expiry(&self) {
-        const SOON: i64 = 14 * SECONDS_OF_A_DAY;
+        const EXPIRY_WARNING_PERIOD: i64 = 14 * SECONDS_PER_DAY;
         match self.expires().map(|at| at - unix_seconds()) {
             Some(left) if left <= 0 => tracing::error!("a TLS certificate has expired"),
-            Some(left) if left <= SOON => {
+            Some(left) if left <= EXPIRY_WARNING_PERIOD => {
                 tracing::warn!(
                     "a TLS certificate expires in {} days",
-                    left / SECONDS_OF_A_DAY
+                    left / SECONDS_PER_DAY
                 );
             }
             _ => {}
@@ -311,14 +313,14 @@ impl Tls {
     async fn accept(
         &self,
         stream: TcpStream,
-        server: Option<&RwLock<Loaded<rustls::ServerConfig>>>,
-    ) -> Result<Stream, Refused> {
+        server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    ) -> Result<MaybeTlsStream, RejectedConnection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let without_tls = |stream, setting| {
-            Err(Refused {
+            Err(RejectedConnection {
                 reason: io::Error::new(
                     io::ErrorKind::PermissionDenied,
                     format!("it does not use TLS, which {setting} requires"),
@@ -330,20 +332,22 @@ impl Tls {
             (false, Some(server)) if self.is_for_peers(server) => {
                 without_tls(stream, "tls.server.authPeers=true")
             }
-            (false, _) if self.enforces() => without_tls(stream, "tls.server.mode=enforcing"),
-            (false, _) => return Ok(Stream::Plain(stream)),
-            (true, None) => Err(Refused::from(io::Error::new(
+            (false, _) if self.is_enforcing() => without_tls(stream, "tls.server.mode=enforcing"),
+            (false, _) => return Ok(MaybeTlsStream::Plain(stream)),
+            (true, None) => Err(RejectedConnection::from(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "it uses TLS, which tls.server.mode=disabled refuses",
             ))),
             (true, Some(server)) => {
                 let config = Arc::clone(&server.read().config);
                 // The state of a handshake is large. Connections without one should not pay for it.
-                let handshake = Box::pin(TlsAcceptor::from(config).accept(Socket(stream)));
-                let stream = within(handshake).await.map(tokio_rustls::TlsStream::from);
+                let handshake = Box::pin(TlsAcceptor::from(config).accept(TlsTransport(stream)));
+                let stream = with_handshake_timeout(handshake)
+                    .await
+                    .map(tokio_rustls::TlsStream::from);
                 stream
-                    .map(|stream| Stream::Tls(Box::new(Encrypted::new(stream))))
-                    .map_err(Refused::from)
+                    .map(|stream| MaybeTlsStream::Tls(Box::new(AutoFlushTlsStream::new(stream))))
+                    .map_err(RejectedConnection::from)
             }
         };
         if accepted.is_err() {
@@ -352,27 +356,33 @@ impl Tls {
         accepted
     }
 
-    fn is_for_peers(&self, server: &RwLock<Loaded<rustls::ServerConfig>>) -> bool {
+    fn is_for_peers(&self, server: &RwLock<LoadedTlsConfig<rustls::ServerConfig>>) -> bool {
         let peers = self.peers.as_ref();
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
     /// Accepts a new connection of a client. If it is refused, the log says why.
-    pub async fn accept_or_tell(&self, stream: TcpStream) -> Result<Stream, Refused> {
-        self.accept_by_or_tell(stream, self.server.as_ref()).await
+    pub async fn accept_or_log(
+        &self,
+        stream: TcpStream,
+    ) -> Result<MaybeTlsStream, RejectedConnection> {
+        self.accept_with_or_log(stream, self.server.as_ref()).await
     }
 
     /// The same for a slave, or a member of the group. It may need a certificate even if other clients need none.
-    pub async fn accept_peer_or_tell(&self, stream: TcpStream) -> Result<Stream, Refused> {
-        let server = self.peers.as_ref().or(self.server.as_ref());
-        self.accept_by_or_tell(stream, server).await
-    }
-
-    async fn accept_by_or_tell(
+    pub async fn accept_peer_or_log(
         &self,
         stream: TcpStream,
-        server: Option<&RwLock<Loaded<rustls::ServerConfig>>>,
-    ) -> Result<Stream, Refused> {
+    ) -> Result<MaybeTlsStream, RejectedConnection> {
+        let server = self.peers.as_ref().or(self.server.as_ref());
+        self.accept_with_or_log(stream, server).await
+    }
+
+    async fn accept_with_or_log(
+        &self,
+        stream: TcpStream,
+        server: Option<&RwLock<LoadedTlsConfig<rustls::ServerConfig>>>,
+    ) -> Result<MaybeTlsStream, RejectedConnection> {
         let peer = stream.peer_addr()?;
         let accepted = self.accept(stream, server).await;
         // Probes of load balancers connect and say nothing.
@@ -388,19 +398,21 @@ impl Tls {
     }
 
     /// Encrypts a new connection to `address` (`host:port`), if this process connects with TLS.
-    pub async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<MaybeTlsStream> {
         let Some(client) = &self.client else {
-            return Ok(Stream::Plain(stream));
+            return Ok(MaybeTlsStream::Plain(stream));
         };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.or_else(|_| stream.peer_addr().map(|peer| peer.ip().into()))?;
         let config = Arc::clone(&client.read().config);
-        let handshake = Box::pin(TlsConnector::from(config).connect(name, Socket(stream)));
-        let stream = within(handshake)
+        let handshake = Box::pin(TlsConnector::from(config).connect(name, TlsTransport(stream)));
+        let stream = with_handshake_timeout(handshake)
             .await
             .map_err(|error| io::Error::new(error.kind(), format!("TLS: {error}")))?;
-        Ok(Stream::Tls(Box::new(Encrypted::new(stream.into()))))
+        Ok(MaybeTlsStream::Tls(Box::new(AutoFlushTlsStream::new(
+            stream.into(),
+        ))))
     }
 }
 
@@ -409,15 +421,17 @@ fn unix_seconds() -> i64 {
     now.map_or(0, |now| i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
 }
 
-async fn within<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_handshake_timeout<T>(
+    handshake: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(done) => done,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
-fn stamps(settings: &Settings) -> Vec<Stamp> {
-    settings.paths().map(Stamp::of).collect()
+fn file_fingerprints(settings: &TlsSettings) -> Vec<FileFingerprint> {
+    settings.paths().map(FileFingerprint::of).collect()
 }
 
 #[cfg(test)]

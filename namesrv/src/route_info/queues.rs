@@ -7,7 +7,7 @@ use protocol::body::QueueData;
 
 /// The queues of a topic on one broker.
 #[derive(Clone, Debug)]
-pub(super) struct Queue {
+pub(super) struct BrokerQueueData {
     pub(super) broker_name: Arc<str>,
     pub(super) read_queue_nums: i32,
     pub(super) write_queue_nums: i32,
@@ -15,8 +15,8 @@ pub(super) struct Queue {
     pub(super) topic_sys_flag: i32,
 }
 
-impl From<&Queue> for QueueData {
-    fn from(queue: &Queue) -> Self {
+impl From<&BrokerQueueData> for QueueData {
+    fn from(queue: &BrokerQueueData) -> Self {
         Self {
             broker_name: queue.broker_name.to_string(),
             perm: queue.perm,
@@ -29,9 +29,9 @@ impl From<&Queue> for QueueData {
 
 /// Sorted by broker name, without duplicates.
 #[derive(Debug, Default)]
-pub(super) struct Queues(Vec<Queue>);
+pub(super) struct TopicQueueList(Vec<BrokerQueueData>);
 
-impl Queues {
+impl TopicQueueList {
     fn position(&self, broker_name: &str) -> Result<usize, usize> {
         self.0
             .binary_search_by(|queue| (*queue.broker_name).cmp(broker_name))
@@ -41,12 +41,12 @@ impl Queues {
         self.position(broker_name).is_ok()
     }
 
-    pub(super) fn get_mut(&mut self, broker_name: &str) -> Option<&mut Queue> {
+    pub(super) fn get_mut(&mut self, broker_name: &str) -> Option<&mut BrokerQueueData> {
         let at = self.position(broker_name).ok()?;
         self.0.get_mut(at)
     }
 
-    pub(super) fn insert(&mut self, queue: Queue) {
+    pub(super) fn insert(&mut self, queue: BrokerQueueData) {
         match self.position(&queue.broker_name) {
             Ok(at) => self.0[at] = queue,
             Err(at) => {
@@ -63,7 +63,7 @@ impl Queues {
         !self.0.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Queue> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &BrokerQueueData> {
         self.0.iter()
     }
 }

@@ -2,11 +2,11 @@ use super::*;
 
 const NOW: i64 = 1_000_000;
 
-struct Broker(Registration);
+struct TestBroker(BrokerRegistration);
 
 /// A broker with a complete table: the self-test topic and the given topics.
-fn broker(name: &str, id: i64, addr: &str, topics: &[&str]) -> Broker {
-    let mut r = Registration {
+fn broker(name: &str, id: i64, addr: &str, topics: &[&str]) -> TestBroker {
+    let mut r = BrokerRegistration {
         cluster: "c".to_owned(),
         broker_name: name.to_owned(),
         broker_addr: addr.to_owned(),
@@ -18,12 +18,12 @@ fn broker(name: &str, id: i64, addr: &str, topics: &[&str]) -> Broker {
             timestamp: 5,
             counter: 1,
         },
-        ..Registration::default()
+        ..BrokerRegistration::default()
     };
     for topic in topics.iter().chain(&[SELF_TEST_TOPIC]) {
         r.topics.insert((*topic).to_owned(), config(topic, 6));
     }
-    Broker(r)
+    TestBroker(r)
 }
 
 fn config(topic: &str, perm: i32) -> TopicConfig {
@@ -36,7 +36,7 @@ fn config(topic: &str, perm: i32) -> TopicConfig {
     }
 }
 
-impl Broker {
+impl TestBroker {
     fn version(mut self, counter: i64) -> Self {
         self.0.data_version.counter = counter;
         self
@@ -65,14 +65,17 @@ impl Broker {
         self.0.heartbeat_timeout_ms = Some(ms);
         self
     }
-    fn into(self, routes: &mut RouteInfoManager) -> Result<Registered, Refused> {
-        self.into_with(routes, Options::default())
+    fn into(
+        self,
+        routes: &mut RouteInfoManager,
+    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
+        self.into_with(routes, RouteOptions::default())
     }
     fn into_with(
         self,
         routes: &mut RouteInfoManager,
-        options: Options,
-    ) -> Result<Registered, Refused> {
+        options: RouteOptions,
+    ) -> Result<RegisterBrokerResult, RegistrationRejected> {
         let result = routes.register(self.0, options, NOW);
         routes.check_invariants();
         result
@@ -85,7 +88,7 @@ fn leave(
     id: i64,
     addr: &str,
 ) -> Vec<MinBrokerIdChanged> {
-    let u = Unregistration {
+    let u = BrokerUnregistration {
         cluster: "c".to_owned(),
         broker_name: name.to_owned(),
         broker_addr: addr.to_owned(),
@@ -98,7 +101,7 @@ fn leave(
 }
 
 fn route(routes: &RouteInfoManager, topic: &str) -> Option<TopicRouteData> {
-    routes.pickup_topic_route_data(topic, Options::default())
+    routes.pickup_topic_route_data(topic, RouteOptions::default())
 }
 
 fn addrs(routes: &RouteInfoManager, name: &str) -> Vec<(i64, String)> {
@@ -114,7 +117,7 @@ fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).into(&mut routes),
-        Ok(Registered::default())
+        Ok(RegisterBrokerResult::default())
     );
     let slave = broker("b", 1, "2:1", &["T", "slave only"])
         .into(&mut routes)
@@ -138,7 +141,7 @@ fn a_master_brings_its_topics_and_a_slave_learns_its_master() {
     );
     assert_eq!(
         routes.sizes(),
-        Sizes {
+        RouteTableSizes {
             brokers: 2,
             broker_names: 1,
             without_master: 0,
@@ -166,7 +169,7 @@ fn an_id_held_with_a_greater_state_version_is_not_taken_over() {
         broker("b", 0, "old:1", &["U"])
             .state_version(2)
             .into(&mut routes),
-        Ok(Registered::default())
+        Ok(RegisterBrokerResult::default())
     );
     assert_eq!(addrs(&routes, "b"), vec![(0, "new:1".to_owned())]);
     assert!(route(&routes, "U").is_none());
@@ -187,11 +190,11 @@ fn a_lone_topic_of_an_unknown_broker_is_refused_and_of_a_known_one_taken() {
     let mut routes = RouteInfoManager::default();
     assert_eq!(
         broker("b", 0, "1:1", &["T"]).only("T").into(&mut routes),
-        Err(Refused)
+        Err(RegistrationRejected)
     );
     assert_eq!(
         routes.sizes(),
-        Sizes {
+        RouteTableSizes {
             brokers: 0,
             broker_names: 0,
             without_master: 0,
@@ -260,9 +263,9 @@ fn a_version_is_new_when_it_differs_whatever_the_brokers_clock_says() {
 
 #[test]
 fn only_a_whole_table_deletes_topics_and_only_when_asked() {
-    let delete = Options {
+    let delete = RouteOptions {
         delete_topic_with_registration: true,
-        ..Options::default()
+        ..RouteOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("a", 0, "1:1", &["T", "U"])
@@ -299,9 +302,9 @@ fn only_a_whole_table_deletes_topics_and_only_when_asked() {
 
 #[test]
 fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
-    let delete = Options {
+    let delete = RouteOptions {
         delete_topic_with_registration: true,
-        ..Options::default()
+        ..RouteOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("a", 0, "1:1", &["A", "B", "X", "Y"])
@@ -310,7 +313,7 @@ fn a_whole_table_in_parts_deletes_what_lies_between_their_names() {
     let part = |after: Option<&str>, up_to: Option<&str>, topics: &[&str], version: i64| {
         let mut part = broker("a", 0, "1:1", topics).version(version);
         part.0.topics.retain(|t, _| topics.contains(&t.as_str()));
-        part.0.part = Some(Part {
+        part.0.part = Some(TopicNameRange {
             after: after.map(str::to_owned),
             up_to: up_to.map(str::to_owned),
         });
@@ -368,7 +371,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
             .unwrap();
     }
     let all: Vec<_> = [(0, "1:1"), (1, "2:1")]
-        .map(|(id, addr)| Unregistration {
+        .map(|(id, addr)| BrokerUnregistration {
             cluster: "c".into(),
             broker_name: "b".into(),
             broker_addr: addr.into(),
@@ -380,7 +383,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
     routes.check_invariants();
     assert_eq!(
         routes.sizes(),
-        Sizes {
+        RouteTableSizes {
             brokers: 0,
             broker_names: 0,
             without_master: 0,
@@ -391,9 +394,9 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
 
 #[test]
 fn an_acting_master_may_be_read_from_but_not_written_to() {
-    let show = Options {
+    let show = RouteOptions {
         support_acting_master: true,
-        ..Options::default()
+        ..RouteOptions::default()
     };
     let mut routes = RouteInfoManager::default();
     broker("b", 0, "1:1", &["T", "rmq_sys_SYNC_BROKER_MEMBER_b"])
@@ -460,7 +463,7 @@ fn entries_expire_by_their_own_timeout_and_with_their_connection() {
         .timeout(10_000)
         .into(&mut routes)
         .unwrap();
-    let names = |list: Vec<Unregistration>| {
+    let names = |list: Vec<BrokerUnregistration>| {
         list.into_iter()
             .map(|u| (u.owner.unwrap(), u.broker_name))
             .collect::<Vec<_>>()
@@ -664,7 +667,7 @@ proptest::proptest! {
 fn a_living_broker_that_loses_its_place_to_another_one_is_named() {
     let mut routes = RouteInfoManager::default();
     let replaced =
-        |routes: &mut RouteInfoManager, broker: Broker| broker.into(routes).unwrap().replaced;
+        |routes: &mut RouteInfoManager, broker: TestBroker| broker.into(routes).unwrap().replaced;
     assert_eq!(replaced(&mut routes, broker("b", 0, "one", &["T"])), None);
     assert_eq!(replaced(&mut routes, broker("b", 0, "one", &["T"])), None);
     assert_eq!(replaced(&mut routes, broker("b", 1, "slave", &["T"])), None);

@@ -8,16 +8,16 @@ use k8s_openapi::api::core::v1::Service;
 
 use crate::api::{AccessType, MAX_REPLICAS_PER_GROUP};
 use crate::build::{
-    BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, Component, NAME_SERVER_EXTERNAL_PORT,
-    NAME_SERVER_PORT, names,
+    BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent,
+    NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, names,
 };
-use crate::plan::{Observed, ObservedPod, wanted_pods};
+use crate::plan::{ObservedCluster, ObservedPod, desired_pods};
 use crate::status::host_port;
 use crate::validate::ValidatedCluster;
 
 /// The ports of one broker for clients outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ports {
+pub struct ExternalPorts {
     pub main: i32,
     /// Clients find it by subtracting two from the main port.
     pub fast: i32,
@@ -26,10 +26,10 @@ pub struct Ports {
 
 /// The ports of a broker, counted from the first port of the cluster, which belongs to the name servers. They depend only
 /// on the broker's numbers, so they stay when a cluster grows. Two brokers share six ports in a row.
-pub fn ports(first: i32, group: i32, ordinal: i32) -> Ports {
+pub fn ports(first: i32, group: i32, ordinal: i32) -> ExternalPorts {
     let index = group * MAX_REPLICAS_PER_GROUP + ordinal;
     let fast = first + 1 + index / 2 * 6 + index % 2;
-    Ports {
+    ExternalPorts {
         main: fast + 2,
         fast,
         grpc: fast + 4,
@@ -38,7 +38,7 @@ pub fn ports(first: i32, group: i32, ordinal: i32) -> Ports {
 
 /// What clients outside use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Addresses {
+pub struct ExternalAddresses {
     /// `host:port` of each broker that has one, by pod.
     pub brokers: BTreeMap<String, String>,
     /// The same for clients that speak gRPC.
@@ -49,16 +49,16 @@ pub struct Addresses {
     pub missing: Option<String>,
 }
 
-/// Limit of the brokers in [`Addresses::entry_for_grpc`].
-const MAX_ENTRIES: usize = 6;
+/// Limit of the brokers in [`ExternalAddresses::grpc_endpoints`].
+const MAX_GRPC_ENDPOINTS: usize = 6;
 
-impl Addresses {
+impl ExternalAddresses {
     /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's clients take several IPs, but only
     /// one name.
-    pub fn entry_for_grpc(&self) -> Option<String> {
+    pub fn grpc_endpoints(&self) -> Option<String> {
         let all = || self.grpc.values().map(String::as_str);
         let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
-        let ips: Vec<&str> = ips.take(MAX_ENTRIES).collect();
+        let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();
         match ips.is_empty() {
             false => Some(ips.join(";")),
             true => all().next().map(str::to_owned),
@@ -69,11 +69,11 @@ impl Addresses {
 /// Finds the addresses in what Kubernetes reports of Services and pods.
 pub fn addresses(
     cluster: &ValidatedCluster,
-    observed: &Observed,
+    observed: &ObservedCluster,
     services: &[Service],
-) -> Addresses {
+) -> ExternalAddresses {
     let Some(access) = &cluster.access else {
-        return Addresses::default();
+        return ExternalAddresses::default();
     };
     let ingress = |service: &str| {
         let name = names::external(service);
@@ -86,11 +86,11 @@ pub fn addresses(
     };
     let node = |pod: &str| observed.pod(pod).and_then(|pod| pod.node_ip.clone());
     let host = |pod: &str| access.host.clone().or_else(|| node(pod));
-    let mut found = Addresses::default();
+    let mut found = ExternalAddresses::default();
     let mut servers = Vec::new();
-    for wanted in wanted_pods(cluster) {
+    for wanted in desired_pods(cluster) {
         let pod = &wanted.pod;
-        let is_broker = wanted.component == Component::Broker;
+        let is_broker = wanted.component == ClusterComponent::Broker;
         let numbered = access.first_port.map(|first| match is_broker {
             true => {
                 let ports = ports(first, wanted.group, wanted.ordinal);
@@ -139,7 +139,7 @@ pub fn addresses(
 
 /// The table that name servers need: the address with which a broker registers, and the one for clients outside. Brokers read
 /// there where the gRPC ports are.
-pub fn table(observed: &Observed) -> BTreeMap<String, String> {
+pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, String> {
     let external = &observed.external;
     let main = external.brokers.iter().map(|found| (BROKER_PORT, found));
     let grpc = external.grpc.iter().map(|found| (BROKER_GRPC_PORT, found));
@@ -154,10 +154,10 @@ pub fn table(observed: &Observed) -> BTreeMap<String, String> {
 /// The name servers that can be told: pod and IP.
 pub fn name_servers<'a>(
     cluster: &ValidatedCluster,
-    observed: &'a Observed,
+    observed: &'a ObservedCluster,
 ) -> Vec<(&'a ObservedPod, &'a str)> {
-    let names = wanted_pods(cluster).into_iter();
-    let servers = names.filter(|wanted| wanted.component == Component::NameServer);
+    let names = desired_pods(cluster).into_iter();
+    let servers = names.filter(|wanted| wanted.component == ClusterComponent::NameServer);
     servers
         .filter_map(|wanted| {
             let pod = observed.pod(&wanted.pod)?;
@@ -180,7 +180,7 @@ mod tests {
         let mut used = std::collections::BTreeSet::from([30_000]);
         for group in 0..20 {
             for ordinal in 0..MAX_REPLICAS_PER_GROUP {
-                let Ports { main, fast, grpc } = ports(30_000, group, ordinal);
+                let ExternalPorts { main, fast, grpc } = ports(30_000, group, ordinal);
                 assert_eq!(main - fast, 2);
                 let is_free = [main, fast, grpc].map(|port| used.insert(port));
                 assert_eq!(is_free, [true; 3], "{group} {ordinal}");
@@ -188,7 +188,7 @@ mod tests {
         }
         assert_eq!(
             ports(30_000, 0, 0),
-            Ports {
+            ExternalPorts {
                 main: 30_003,
                 fast: 30_001,
                 grpc: 30_005
@@ -196,7 +196,7 @@ mod tests {
         );
     }
 
-    fn found(access: Value) -> Addresses {
+    fn found(access: Value) -> ExternalAddresses {
         let cluster =
             cluster(json!({"mode": "2m-2s-async", "broker": {"groups": 1}, "access": access}));
         let mut observed = healthy(&cluster);
@@ -223,7 +223,7 @@ mod tests {
         assert!(by_node.brokers["demo-broker-0-0"].starts_with("192.0.2."));
         assert!(by_node.brokers["demo-broker-0-0"].ends_with(":30003"));
         assert!(by_node.brokers["demo-broker-0-1"].ends_with(":30004"));
-        let entry = by_node.entry_for_grpc().unwrap();
+        let entry = by_node.grpc_endpoints().unwrap();
         let ends = entry
             .split(';')
             .map(|address| address.rsplit_once(':').unwrap().1);
@@ -249,7 +249,7 @@ mod tests {
         }
         let named = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
         assert_eq!(
-            found(named).entry_for_grpc().as_deref(),
+            found(named).grpc_endpoints().as_deref(),
             Some("mq.example.org:30005")
         );
         let (main, grpc) = master(json!({"type": "LoadBalancer"}));

@@ -6,13 +6,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use crate::api::{
-    BackupPhase, GroupBackupStatus, RocketBackup, RocketBackupStatus, RocketCluster, Role,
+    BackupPhase, GroupBackupStatus, ReplicaRole, RocketBackup, RocketBackupStatus, RocketCluster,
 };
-use crate::status::{READY, Says, condition, list};
+use crate::status::{ConditionUpdate, READY, condition, list};
 
 /// The broker that saves its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct BackupTarget {
     /// Broker name.
     pub group: String,
     /// The pod of the master, or `None` while the group has none.
@@ -21,7 +21,7 @@ pub struct Target {
 
 /// What a broker's agent says about a requested backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum BackupProgress {
     Done {
         /// In milliseconds since 1970.
         time: i64,
@@ -35,7 +35,7 @@ pub enum Answer {
 pub fn targets(
     backup: &RocketBackup,
     cluster: Option<&RocketCluster>,
-) -> Result<Vec<Target>, String> {
+) -> Result<Vec<BackupTarget>, String> {
     let name = &backup.spec.cluster;
     let cluster =
         cluster.ok_or_else(|| format!("there is no RocketCluster {name} in this namespace"))?;
@@ -51,10 +51,10 @@ pub fn targets(
     }
     let master = |group: &String| {
         let mut brokers = brokers.clone();
-        let master = brokers.find(|b| b.name == *group && b.role == Some(Role::Master));
+        let master = brokers.find(|b| b.name == *group && b.role == Some(ReplicaRole::Master));
         master.map(|broker| broker.pod.clone())
     };
-    let target = |group: &String| Target {
+    let target = |group: &String| BackupTarget {
         group: group.clone(),
         pod: master(group),
     };
@@ -75,41 +75,41 @@ pub fn keep_seconds(backup: &RocketBackup) -> Option<u32> {
 }
 
 /// The status while nothing can be done.
-pub fn pending(backup: &RocketBackup, why: &str, now: &Time) -> RocketBackupStatus {
-    let says = Says::new(READY, false, "Pending", why);
+pub fn pending_status(backup: &RocketBackup, why: &str, now: &Time) -> RocketBackupStatus {
+    let says = ConditionUpdate::new(READY, false, "Pending", why);
     status(backup, BackupPhase::Pending, says, now)
 }
 
 /// The status after the brokers have been asked.
-pub fn asked(
+pub fn status_from_progress(
     backup: &RocketBackup,
-    answers: &[(Target, Answer)],
+    answers: &[(BackupTarget, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
     let (mut groups, mut waits) = (Vec::new(), Vec::new());
     for (target, answer) in answers {
         match (answer, &target.pod) {
-            (Answer::Done { time, bytes }, Some(pod)) => groups.push(GroupBackupStatus {
+            (BackupProgress::Done { time, bytes }, Some(pod)) => groups.push(GroupBackupStatus {
                 name: target.group.clone(),
                 pod: pod.clone(),
                 time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
                 size: *bytes,
             }),
-            (Answer::Waits(Some(why)), Some(pod)) => waits.push(format!("{pod}: {why}")),
+            (BackupProgress::Waits(Some(why)), Some(pod)) => waits.push(format!("{pod}: {why}")),
             (_, Some(pod)) => waits.push(format!("{pod} saves its store")),
             (_, None) => waits.push(format!("{} has no master", target.group)),
         }
     }
-    let size = size(groups.iter().map(|group| group.size).sum());
+    let size = format_size(groups.iter().map(|group| group.size).sum());
     if !waits.is_empty() {
-        let says = Says::new(READY, false, "Running", list(&waits));
+        let says = ConditionUpdate::new(READY, false, "Running", list(&waits));
         return RocketBackupStatus {
             broker_groups: groups,
             ..status(backup, BackupPhase::Running, says, now)
         };
     }
     let message = format!("{size} of {} broker groups are saved", groups.len());
-    let says = Says::new(READY, true, "Completed", message);
+    let says = ConditionUpdate::new(READY, true, "Completed", message);
     let keep = keep_seconds(backup).map(|seconds| SignedDuration::from_secs(seconds.into()));
     RocketBackupStatus {
         completed_at: Some(now.clone()),
@@ -120,7 +120,12 @@ pub fn asked(
     }
 }
 
-fn status(backup: &RocketBackup, phase: BackupPhase, says: Says, now: &Time) -> RocketBackupStatus {
+fn status(
+    backup: &RocketBackup,
+    phase: BackupPhase,
+    says: ConditionUpdate,
+    now: &Time,
+) -> RocketBackupStatus {
     let before = backup.status.as_ref();
     let before = before.map_or(&[][..], |status| &status.conditions);
     let generation = backup.metadata.generation;
@@ -133,7 +138,7 @@ fn status(backup: &RocketBackup, phase: BackupPhase, says: Says, now: &Time) -> 
 }
 
 /// With the units that Kubernetes uses.
-fn size(bytes: i64) -> String {
+fn format_size(bytes: i64) -> String {
     let units = [("Gi", 30), ("Mi", 20), ("Ki", 10)];
     let unit = units.iter().find(|(_, shift)| bytes >> shift > 0);
     match unit {
@@ -196,17 +201,17 @@ mod tests {
     #[test]
     fn a_backup_is_complete_when_all_groups_are_saved() {
         let now = Time(Timestamp::from_second(1_000_000).unwrap());
-        let target = |group: &str| Target {
+        let target = |group: &str| BackupTarget {
             group: group.to_owned(),
             pod: Some(format!("{group}0")),
         };
-        let done = Answer::Done {
+        let done = BackupProgress::Done {
             time: 5_000,
             bytes: 3 << 19,
         };
-        let waits = Answer::Waits(Some("no bucket".to_owned()));
+        let waits = BackupProgress::Waits(Some("no bucket".to_owned()));
         let one = backup(json!("2h"));
-        let status = asked(
+        let status = status_from_progress(
             &one,
             &[(target("a"), done.clone()), (target("b"), waits)],
             &now,
@@ -214,7 +219,7 @@ mod tests {
         assert_eq!(status.phase, Some(BackupPhase::Running));
         assert_eq!(status.conditions[0].message, "b0: no bucket");
         assert_eq!((status.broker_groups.len(), status.completed_at), (1, None));
-        let status = asked(
+        let status = status_from_progress(
             &one,
             &[(target("a"), done.clone()), (target("b"), done)],
             &now,

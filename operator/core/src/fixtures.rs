@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::build::{build, config_hash};
-use crate::plan::{Observed, ObservedPod, ServerReport, wanted_pods};
-use crate::validate::{Defaults, ValidatedCluster, validate};
+use crate::plan::{ObservedCluster, ObservedPod, ServerReport, desired_pods};
+use crate::validate::{OperatorDefaults, ValidatedCluster, validate};
 
 /// The cluster `demo` in the namespace `shop`.
 pub(crate) fn cluster(spec: Value) -> ValidatedCluster {
@@ -15,16 +15,16 @@ pub(crate) fn cluster(spec: Value) -> ValidatedCluster {
         "spec": spec,
     }))
     .unwrap();
-    validate(&object, &Defaults::default()).unwrap()
+    validate(&object, &OperatorDefaults::default()).unwrap()
 }
 
 /// All pods exist, run with their file, and are registered.
-pub(crate) fn healthy(cluster: &ValidatedCluster) -> Observed {
+pub(crate) fn healthy(cluster: &ValidatedCluster) -> ObservedCluster {
     let objects = build(cluster);
-    let mut observed = Observed {
+    let mut observed = ObservedCluster {
         stateful_sets: objects.stateful_sets.clone(),
         name_server_ip: Some("10.96.0.9".to_owned()),
-        ..Observed::default()
+        ..ObservedCluster::default()
     };
     for set in &mut observed.stateful_sets {
         set.metadata.generation = Some(1);
@@ -35,7 +35,7 @@ pub(crate) fn healthy(cluster: &ValidatedCluster) -> Observed {
             .unwrap(),
         );
     }
-    for wanted in wanted_pods(cluster) {
+    for wanted in desired_pods(cluster) {
         let file = objects.config_of(&wanted.pod).unwrap();
         observed
             .broker_ips

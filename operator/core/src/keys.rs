@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// The page with every key of `broker.conf` that has an effect.
-const PAGE: &str = include_str!("../../../docs/broker-keys.md");
+const KEY_REFERENCE: &str = include_str!("../../../docs/broker-keys.md");
 /// The text in the fourth column for a key that request 25 can change.
-const AT_ONCE: &str = "at once";
+const DYNAMIC_MARKER: &str = "at once";
 
 /// One key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct BrokerConfigKey {
     /// `int`, `long`, `boolean`, `string`, `enum`, `port`.
     pub kind: &'static str,
     pub default: &'static str,
@@ -25,8 +25,9 @@ pub struct Key {
     pub words: &'static str,
 }
 
-static KEYS: LazyLock<BTreeMap<&'static str, Key>> = LazyLock::new(|| {
-    PAGE.lines()
+static KEYS: LazyLock<BTreeMap<&'static str, BrokerConfigKey>> = LazyLock::new(|| {
+    KEY_REFERENCE
+        .lines()
         .filter_map(|line| {
             let mut cells = line.strip_prefix('|')?.split('|').map(str::trim);
             let (name, kind, default, change) =
@@ -36,10 +37,10 @@ static KEYS: LazyLock<BTreeMap<&'static str, Key>> = LazyLock::new(|| {
             let is_row = !name.starts_with('-') && name != "Key";
             is_row.then_some((
                 name,
-                Key {
+                BrokerConfigKey {
                     kind,
                     default,
-                    dynamic: change == AT_ONCE,
+                    dynamic: change == DYNAMIC_MARKER,
                     range: range
                         .and_then(|(low, high)| Some((low.parse().ok()?, high.parse().ok()?))),
                     words: if kind == "enum" { limits } else { "" },
@@ -50,7 +51,7 @@ static KEYS: LazyLock<BTreeMap<&'static str, Key>> = LazyLock::new(|| {
 });
 
 /// The broker's key with this name.
-pub fn broker_key(name: &str) -> Option<&'static Key> {
+pub fn broker_key(name: &str) -> Option<&'static BrokerConfigKey> {
     KEYS.get(name)
 }
 
@@ -60,7 +61,7 @@ pub fn is_dynamic(name: &str) -> bool {
 }
 
 /// Why this value is wrong for the key. `None` also for unknown keys, of which the broker warns.
-pub fn problem(name: &str, value: &str) -> Option<String> {
+pub fn value_error(name: &str, value: &str) -> Option<String> {
     let value = value.trim();
     let key = broker_key(name)?;
     let fits = match key.kind {
@@ -93,7 +94,7 @@ pub fn problem(name: &str, value: &str) -> Option<String> {
 }
 
 /// Whether the value `running`, which a broker reports, means the same as `wanted`.
-pub fn same(name: &str, wanted: &str, running: &str) -> bool {
+pub fn values_equal(name: &str, wanted: &str, running: &str) -> bool {
     match broker_key(name).map(|key| key.kind) {
         Some("boolean") => wanted.trim().eq_ignore_ascii_case(running.trim()),
         Some("int" | "long" | "port") => {
@@ -111,7 +112,7 @@ mod tests {
     fn the_page_is_understood() {
         assert_eq!(
             broker_key("fileReservedTime"),
-            Some(&Key {
+            Some(&BrokerConfigKey {
                 kind: "int",
                 default: "72",
                 dynamic: true,
@@ -124,8 +125,8 @@ mod tests {
         let dynamic = KEYS.iter().filter(|(_, key)| key.dynamic);
         assert!(dynamic.clone().count() > 30);
         for (name, key) in dynamic {
-            assert_eq!(problem(name, key.default), None, "{name}");
-            assert!(same(name, key.default, key.default), "{name}");
+            assert_eq!(value_error(name, key.default), None, "{name}");
+            assert!(values_equal(name, key.default, key.default), "{name}");
         }
     }
 
@@ -150,7 +151,7 @@ mod tests {
             ),
             ("nobodyKnowsThis", "x", None),
         ] {
-            let got = problem(name, value);
+            let got = value_error(name, value);
             assert_eq!(got.is_some(), says.is_some(), "{name}={value}: {got:?}");
             if let (Some(got), Some(says)) = (got, says) {
                 assert!(got.contains(says), "{got}");

@@ -2,14 +2,13 @@
 //!
 //! [`api`] has the types that users write. [`validate`] turns a spec into a
 //! [`ValidatedCluster`](validate::ValidatedCluster), which has passed all checks. [`build`] makes its Kubernetes
-//! objects. [`plan`] decides what may be done now, with a reason for everything that must wait. [`turn`] decides which
+//! objects. [`plan`] decides what may be done now, with a reason for everything that must wait. [`upgrade_queue`] decides which
 //! cluster takes over what a new version of the operator changes. [`status`] reports to the user. [`topics`] does the
 //! same for topics and consumer groups. [`security`] has the steps to TLS, and what is in Secrets. All of this is pure: no client, no clock, no async. The operator carries out a
 //! plan on Kubernetes; `rocketctl` uses the same objects to start local processes.
 
 pub mod access;
 pub mod api;
-pub mod asked;
 pub mod backups;
 pub mod build;
 #[cfg(test)]
@@ -17,7 +16,8 @@ mod fixtures;
 pub mod keys;
 pub mod plan;
 pub mod security;
+pub mod spec_hash;
 pub mod status;
 pub mod topics;
-pub mod turn;
+pub mod upgrade_queue;
 pub mod validate;

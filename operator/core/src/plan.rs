@@ -2,7 +2,7 @@
 //!
 //! Each reconcile makes a new plan from what it observes; nothing is remembered from earlier ones. A plan has all
 //! objects to apply. Invariant: it restarts at most **one** pod of a group, and the next ones only when all pods are
-//! ready and registered again. Clusters with four groups or more restart brokers of several groups together (`together`). A change that is refused becomes a [`Refusal`], whose message appears in a
+//! ready and registered again. Clusters with four groups or more restart brokers of several groups together (`together`). A change that is refused becomes a [`RejectedChange`], whose message appears in a
 //! condition and an event.
 //!
 //! Order of a rolling restart:
@@ -17,13 +17,13 @@
 //! have all its messages. Invariant: no restart leaves a dledger group without a majority of members that are up and
 //! caught up.
 
-mod dynamic;
+mod dynamic_config;
 pub mod group;
 mod hibernate;
+pub(crate) mod parallel_restart;
 mod rebuild;
+mod resize;
 pub mod scaling;
-mod stage;
-pub(crate) mod together;
 mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,31 +33,31 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
 
-use self::group::{Elected, Group, MAX_LAG_BYTES, behind};
-use self::scaling::{Inventory, Scaling, Unread};
-use self::together::{Candidate, Proven};
-use crate::access::Addresses;
-use crate::api::{Mode, Role};
+use self::group::{BrokerGroupState, MAX_LAG_BYTES, RaftGroupState, describe_lag};
+use self::parallel_restart::{CanaryStatus, RestartCandidate};
+use self::scaling::{BrokerBacklog, BrokerInventory, ScalingPlan};
+use crate::access::ExternalAddresses;
+use crate::api::{ClusterMode, ReplicaRole};
 use crate::build::{
-    CLAIM, Component, LABEL_COMPONENT, LABEL_GROUP, Objects, config_hash, configured_role, names,
-    replication_port,
+    CLAIM, ClusterComponent, ClusterObjects, LABEL_COMPONENT, LABEL_GROUP, config_hash,
+    configured_role, names, replication_port,
 };
-use crate::security::{self, Signs, Tls};
-use crate::turn::Update;
+use crate::security::{self, PasswordRotation, TlsSettings};
+use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{ValidatedCluster, size_bytes};
 
-pub use dynamic::noted_keys;
+pub use dynamic_config::recorded_keys;
 pub use rebuild::REBUILD_REFUSED;
-pub use stage::QUORUM_AT_RISK;
+pub use resize::QUORUM_AT_RISK;
 pub use update::settings_version;
 
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Observed {
+pub struct ObservedCluster {
     /// When it was observed.
     pub now: Timestamp,
     /// Addresses for clients outside of the Kubernetes cluster.
-    pub external: Addresses,
+    pub external: ExternalAddresses,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
     pub pods: Vec<ObservedPod>,
@@ -79,7 +79,7 @@ pub struct Observed {
     pub events: BTreeMap<String, String>,
 }
 
-impl Observed {
+impl ObservedCluster {
     pub fn pod(&self, name: &str) -> Option<&ObservedPod> {
         self.pods.iter().find(|pod| pod.name == name)
     }
@@ -100,7 +100,7 @@ impl Observed {
     pub fn groups(&self) -> impl Iterator<Item = i32> {
         let of_sets = self.stateful_sets.iter().filter_map(|set| {
             let labels = set.metadata.labels.as_ref()?;
-            (labels.get(LABEL_COMPONENT)? == Component::Broker.as_str())
+            (labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str())
                 .then(|| labels.get(LABEL_GROUP)?.parse().ok())
                 .flatten()
         });
@@ -137,24 +137,24 @@ pub struct ObservedPod {
     /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a container that crashes.
     pub trouble: Option<String>,
     /// A user wants this pod to be restarted.
-    pub restart: Option<RestartAsked>,
+    pub restart: Option<RestartRequest>,
     /// Rolling restarts do not wait for this pod.
     pub ignored: bool,
     /// A user wants this broker to get an empty volume and to copy everything again.
     pub rebuild: bool,
     /// The certificates that it was made with.
-    pub tls: Option<Tls>,
+    pub tls: Option<TlsSettings>,
     /// Whether its broker refuses requests without a user.
     pub enforces_users: bool,
     /// As whom its broker signs its requests.
-    pub signs: Option<Signs>,
+    pub signs: Option<PasswordRotation>,
     /// The report of its process; `None` if it did not answer.
     pub server: Option<ServerReport>,
 }
 
 /// How a user wants a pod to be restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestartAsked {
+pub enum RestartRequest {
     /// When the checks of a rolling restart allow it.
     InTurn,
     /// At once, without any check.
@@ -178,25 +178,25 @@ pub struct ServerReport {
     pub not_saved: Option<String>,
     /// The current values of its keys, by name.
     pub values: BTreeMap<String, String>,
-    pub replication: Replication,
-    /// On a master, if it was asked ([`scaling::questions`]).
-    pub inventory: Option<Arc<Inventory>>,
+    pub replication: ReplicationStatus,
+    /// On a master, if it was asked ([`scaling::required_reports`]).
+    pub inventory: Option<Arc<BrokerInventory>>,
     /// On a master, if it was asked.
-    pub unread: Option<Unread>,
+    pub unread: Option<BrokerBacklog>,
     /// The order topics of a name server, if it was asked.
     pub order_topics: BTreeMap<String, String>,
 }
 
 /// What a broker reports about its role and its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Replication {
+pub enum ReplicationStatus {
     #[default]
     Unknown,
     /// It accepts sends.
     Master {
         /// The end of its log.
         end: i64,
-        slaves: Vec<SlaveSeen>,
+        slaves: Vec<ObservedSlave>,
     },
     /// It follows a master.
     Slave {
@@ -204,19 +204,19 @@ pub enum Replication {
         end: i64,
     },
     /// It is a member of a dledger group.
-    Member(Member),
+    Member(RaftMemberStatus),
 }
 
 /// A slave, as its master reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlaveSeen {
+pub struct ObservedSlave {
     pub ip: String,
     pub in_sync: bool,
 }
 
 /// What a member of a dledger group reports about the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct RaftMemberStatus {
     /// `dLegerSelfId`.
     pub id: String,
     pub leads: bool,
@@ -224,69 +224,69 @@ pub struct Member {
     pub commit_index: i64,
     pub applied_index: i64,
     pub commit_offset: i64,
-    pub peers: Vec<Peer>,
+    pub peers: Vec<RaftPeerStatus>,
 }
 
 /// Another member of a dledger group, as the leader reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
+pub struct RaftPeerStatus {
     pub id: String,
     pub lag_bytes: i64,
     pub voter: bool,
     /// The leader got a message of it recently.
     pub active: bool,
     /// It may vote and acknowledge: it has everything that it ever acknowledged.
-    pub sure: bool,
+    pub recovered: bool,
 }
 
-impl Peer {
+impl RaftPeerStatus {
     fn caught_up(&self) -> bool {
-        self.active && self.sure && self.lag_bytes <= MAX_LAG_BYTES
+        self.active && self.recovered && self.lag_bytes <= MAX_LAG_BYTES
     }
 }
 
-impl Plan {
+impl ReconcilePlan {
     /// Nothing is being changed, and nothing is waited for.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_converged(&self) -> bool {
         self.outdated.is_empty()
             && self.waiting.is_none()
             && self.member_step.is_none()
             && self.rebuild.is_none()
-            && self.scaling.is_settled()
+            && self.scaling.is_converged()
     }
 }
 
 /// What may be done now.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct ReconcilePlan {
     /// The cluster to carry out: the requested one without the refused changes.
     pub cluster: ValidatedCluster,
     /// All objects, to be applied in this order. All other objects of the cluster are to be deleted.
-    pub objects: Objects,
+    pub objects: ClusterObjects,
     /// The pod to restart, if one may restart now.
-    pub restart: Option<Restart>,
+    pub restart: Option<PodRestart>,
     /// Brokers of other groups to restart at the same time.
-    pub restart_too: Vec<Restart>,
+    pub parallel_restarts: Vec<PodRestart>,
     /// The pod to restart with an empty volume, if one may now. Then no other pod restarts.
-    pub rebuild: Option<Restart>,
+    pub rebuild: Option<PodRestart>,
     /// All pods with old settings, in the order in which they will restart.
-    pub outdated: Vec<Outdated>,
+    pub outdated: Vec<OutdatedPod>,
     /// What the next step is waiting for.
     pub waiting: Option<String>,
     /// Whether the next restart waits because it would leave a group without a majority.
     pub at_risk: bool,
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<RejectedChange>,
     /// The next change of a group's members that its leader is asked for, if one is allowed now. No pod restarts at the
     /// same time.
-    pub member_step: Option<MemberStep>,
+    pub member_step: Option<MembershipStep>,
     /// Keys to set in running brokers.
-    pub configure: Vec<Configure>,
+    pub configure: Vec<BrokerConfigUpdate>,
     /// StatefulSets whose volumes should be larger.
-    pub grow: Vec<Grow>,
+    pub grow: Vec<VolumeExpansion>,
     /// Steps that add or remove broker groups.
-    pub scaling: Scaling,
+    pub scaling: ScalingPlan,
     /// What this version of the operator would change, if it is not the cluster's turn.
-    pub update: Option<Update>,
+    pub update: Option<PendingUpgrade>,
     /// The cluster takes over what this version of the operator changes.
     pub takes_update: bool,
     /// Nothing may be changed, because the requested cluster cannot be made from the existing one.
@@ -295,17 +295,17 @@ pub struct Plan {
 
 /// A change of the members of a dledger group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStep {
+pub struct MembershipStep {
     /// `brokerName`.
     pub group: String,
     /// The pod of the leader, which gets the request.
     pub leader: String,
-    pub change: MemberChange,
+    pub change: MembershipChange,
     pub why: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberChange {
+pub enum MembershipChange {
     /// The leadership is transferred to this member.
     Transfer { to: String },
     /// The member with this `host:port` is added.
@@ -314,7 +314,7 @@ pub enum MemberChange {
     Remove { id: String },
 }
 
-impl std::fmt::Display for MemberChange {
+impl std::fmt::Display for MembershipChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Transfer { to } => write!(f, "hands over to {to}"),
@@ -327,7 +327,7 @@ impl std::fmt::Display for MemberChange {
 /// A StatefulSet whose volumes should be larger. Its claim templates cannot be changed, so it is made again when all
 /// volumes have grown; its pods keep running.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Grow {
+pub struct VolumeExpansion {
     pub stateful_set: String,
     pub uid: String,
     pub from: String,
@@ -338,14 +338,14 @@ pub struct Grow {
 
 /// Keys to set in one running broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Configure {
+pub struct BrokerConfigUpdate {
     pub pod: String,
     pub changes: BTreeMap<String, String>,
 }
 
 /// A pod to evict or delete. Its StatefulSet then creates it again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restart {
+pub struct PodRestart {
     pub pod: String,
     /// The pod is ready, so it is evicted, not deleted. Eviction respects the PodDisruptionBudget, so a node drain at the same time cannot take a second
     /// pod of the group. A pod that is not ready is deleted: it serves no client, and Kubernetes might refuse its eviction for ever.
@@ -360,14 +360,14 @@ pub struct Restart {
 
 /// A pod with old settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outdated {
+pub struct OutdatedPod {
     pub pod: String,
     pub why: String,
 }
 
 /// A requested change that is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct RejectedChange {
     /// The reason of the condition.
     pub reason: &'static str,
     pub message: String,
@@ -375,25 +375,25 @@ pub struct Refusal {
 
 /// A pod that should exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredPod {
     pub pod: String,
     pub stateful_set: String,
-    pub component: Component,
+    pub component: ClusterComponent,
     pub group: i32,
     pub ordinal: i32,
 }
 
 /// Every pod of a cluster, in the order of a rolling restart as far as the ordinals determine it.
-pub fn wanted_pods(cluster: &ValidatedCluster) -> Vec<Wanted> {
+pub fn desired_pods(cluster: &ValidatedCluster) -> Vec<DesiredPod> {
     if cluster.hibernated {
         return Vec::new();
     }
-    let mut pods: Vec<Wanted> = (0..cluster.name_server.replicas)
+    let mut pods: Vec<DesiredPod> = (0..cluster.name_server.replicas)
         .rev()
-        .map(|ordinal| Wanted {
+        .map(|ordinal| DesiredPod {
             pod: names::name_server_pod(&cluster.name, ordinal),
             stateful_set: names::name_server(&cluster.name),
-            component: Component::NameServer,
+            component: ClusterComponent::NameServer,
             group: 0,
             ordinal,
         })
@@ -402,10 +402,10 @@ pub fn wanted_pods(cluster: &ValidatedCluster) -> Vec<Wanted> {
         pods.extend(
             (0..cluster.broker.replicas(group))
                 .rev()
-                .map(|ordinal| Wanted {
+                .map(|ordinal| DesiredPod {
                     pod: names::broker_pod(&cluster.name, group, ordinal),
                     stateful_set: names::broker_group(&cluster.name, group),
-                    component: Component::Broker,
+                    component: ClusterComponent::Broker,
                     group,
                     ordinal,
                 }),
@@ -415,38 +415,40 @@ pub fn wanted_pods(cluster: &ValidatedCluster) -> Vec<Wanted> {
 }
 
 /// Decides what may be done now.
-pub fn plan(cluster: &ValidatedCluster, observed: &Observed) -> Plan {
+pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
-    security::stage(&mut cluster, observed);
-    let mut refusals: Vec<Refusal> = refuse_other_kind(&cluster, observed).into_iter().collect();
+    security::apply_effective_settings(&mut cluster, observed);
+    let mut refusals: Vec<RejectedChange> = reject_dledger_switch(&cluster, observed)
+        .into_iter()
+        .collect();
     let held = !refusals.is_empty();
     let acts = !cluster.paused && !held;
     let may_scale = acts && !cluster.hibernated;
     let wanted_groups = cluster.broker.groups;
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let staged = if held {
-        stage::Staged::default()
+        resize::ResizePlan::default()
     } else if cluster.hibernated {
         hibernate::keep_sizes(&mut cluster, observed);
-        stage::Staged {
+        resize::ResizePlan {
             waiting: (observed.pods.first()).map(|pod| format!("{} is being stopped", pod.name)),
-            ..stage::Staged::default()
+            ..resize::ResizePlan::default()
         }
     } else {
-        stage::stage(&mut cluster, observed)
+        resize::plan_resize(&mut cluster, observed)
     };
     refusals.extend(staged.refusals);
-    let (mut objects, update) = update::build_for_now(&cluster, observed);
+    let (mut objects, update) = update::build_effective(&cluster, observed);
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
     scaling::lost::annotate(&cluster, observed, wanted_groups, &mut objects);
     let grow = keep_claims(&mut objects, observed, &mut refusals);
-    let configure = dynamic::configure(&cluster, &mut objects, observed);
-    let roll = roll(&cluster, &objects, observed);
+    let configure = dynamic_config::configure(&cluster, &mut objects, observed);
+    let roll = plan_rolling_restart(&cluster, &objects, observed);
     let resizes = if staged.step.is_some() || !cluster.broker.staged.is_empty() {
         Some("the size of broker groups is changing")
-    } else if !scaling.is_settled() {
+    } else if !scaling.is_converged() {
         Some("broker groups are being added or removed")
     } else {
         (!grow.is_empty()).then_some("volumes are growing")
@@ -454,13 +456,13 @@ pub fn plan(cluster: &ValidatedCluster, observed: &Observed) -> Plan {
     let rebuilds = if acts {
         rebuild::decide(&cluster, observed, &roll, resizes)
     } else {
-        rebuild::Rebuilds::default()
+        rebuild::RebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
     let may_restart = acts && staged.step.is_none() && rebuilds.next.is_none();
-    Plan {
+    ReconcilePlan {
         restart: roll.restart.filter(|_| may_restart),
-        restart_too: Some(roll.restart_too)
+        parallel_restarts: Some(roll.parallel_restarts)
             .filter(|_| may_restart)
             .unwrap_or_default(),
         rebuild: rebuilds.next,
@@ -487,12 +489,15 @@ pub fn plan(cluster: &ValidatedCluster, observed: &Observed) -> Plan {
 
 /// Refuses a change to or from dledger, because the log formats differ. The API server refuses it, too, unless an old
 /// definition is installed.
-fn refuse_other_kind(cluster: &ValidatedCluster, observed: &Observed) -> Option<Refusal> {
+fn reject_dledger_switch(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> Option<RejectedChange> {
     let asked = replication_port(cluster.mode).0;
     let other = observed.stateful_sets.iter().find(|set| {
         let ports = || -> Option<bool> {
             let labels = set.metadata.labels.as_ref()?;
-            let is_broker = labels.get(LABEL_COMPONENT)? == Component::Broker.as_str();
+            let is_broker = labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str();
             let pod = set.spec.as_ref()?.template.spec.as_ref()?;
             let ports = pod.containers.first()?.ports.as_ref()?;
             let named = |name: &str| ports.iter().any(|p| p.name.as_deref() == Some(name));
@@ -500,12 +505,12 @@ fn refuse_other_kind(cluster: &ValidatedCluster, observed: &Observed) -> Option<
         };
         ports().unwrap_or(false)
     })?;
-    Some(Refusal {
+    Some(RejectedChange {
         reason: "ModeChangeRefused",
         message: format!(
             "{} runs {} dledger: to and from dledger there is no change in place, because the log formats differ: make a second cluster and migrate",
             other.metadata.name.as_deref().unwrap_or_default(),
-            if cluster.mode == Mode::DLedger {
+            if cluster.mode == ClusterMode::DLedger {
                 "without"
             } else {
                 "in mode"
@@ -517,10 +522,10 @@ fn refuse_other_kind(cluster: &ValidatedCluster, observed: &Observed) -> Option<
 /// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec asks for larger volumes,
 /// the result says so.
 fn keep_claims(
-    objects: &mut Objects,
-    observed: &Observed,
-    refusals: &mut Vec<Refusal>,
-) -> Vec<Grow> {
+    objects: &mut ClusterObjects,
+    observed: &ObservedCluster,
+    refusals: &mut Vec<RejectedChange>,
+) -> Vec<VolumeExpansion> {
     let mut grow = Vec::new();
     for set in &mut objects.stateful_sets {
         let Some(name) = set.metadata.name.clone() else {
@@ -538,7 +543,7 @@ fn keep_claims(
         if let (Some(to), Some(from)) = (claim_size(&asked), claim_size(&there)) {
             let (bytes, now) = (size_bytes(&to), size_bytes(&from));
             if bytes > now {
-                grow.push(Grow {
+                grow.push(VolumeExpansion {
                     uid: live.metadata.uid.clone().unwrap_or_default(),
                     stateful_set: name,
                     from,
@@ -546,7 +551,7 @@ fn keep_claims(
                     claims: asked,
                 });
             } else if bytes < now {
-                refusals.push(Refusal {
+                refusals.push(RejectedChange {
                     reason: "VolumeCannotShrink",
                     message: format!("the volumes of {name} have {from} and {to} are asked for: a volume cannot shrink; set storage.size to {from} or more"),
                 });
@@ -564,17 +569,20 @@ fn keep_claims(
 /// The size in the claim templates of a StatefulSet.
 fn claim_size(claims: &[PersistentVolumeClaim]) -> Option<String> {
     let named = |claim: &&PersistentVolumeClaim| claim.metadata.name.as_deref() == Some(CLAIM);
-    requested(claims.iter().find(named)?)
+    requested_size(claims.iter().find(named)?)
 }
 
 /// The size that a claim asks for.
-pub fn requested(claim: &PersistentVolumeClaim) -> Option<String> {
+pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<String> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     Some(requests.get("storage")?.0.clone())
 }
 
 /// The size of the largest volume of these pods.
-pub(crate) fn volume_size(observed: &Observed, component: Component) -> Option<String> {
+pub(crate) fn volume_size(
+    observed: &ObservedCluster,
+    component: ClusterComponent,
+) -> Option<String> {
     let sets = observed.stateful_sets.iter().filter(|set| {
         let labels = set.metadata.labels.as_ref();
         labels
@@ -588,61 +596,73 @@ pub(crate) fn volume_size(observed: &Observed, component: Component) -> Option<S
 }
 
 #[derive(Default)]
-struct Roll {
-    restart: Option<Restart>,
-    restart_too: Vec<Restart>,
-    outdated: Vec<Outdated>,
+struct RollingRestartPlan {
+    restart: Option<PodRestart>,
+    parallel_restarts: Vec<PodRestart>,
+    outdated: Vec<OutdatedPod>,
     waiting: Option<String>,
     at_risk: bool,
 }
 
 /// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers that will be removed
 /// are left out: they need no restart, and others need not wait for them.
-fn roll_order(cluster: &ValidatedCluster, observed: &Observed) -> (Vec<Wanted>, Vec<Group>) {
-    let groups: Vec<Group> = (0..cluster.broker.groups)
-        .map(|group| Group::of(cluster, observed, group))
+fn restart_order(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> (Vec<DesiredPod>, Vec<BrokerGroupState>) {
+    let groups: Vec<BrokerGroupState> = (0..cluster.broker.groups)
+        .map(|group| BrokerGroupState::observe(cluster, observed, group))
         .collect();
-    let mut pods: Vec<Wanted> = wanted_pods(cluster)
+    let mut pods: Vec<DesiredPod> = desired_pods(cluster)
         .into_iter()
         .filter(|w| {
-            w.component == Component::NameServer || w.ordinal < cluster.broker.replicas_per_group
+            w.component == ClusterComponent::NameServer
+                || w.ordinal < cluster.broker.replicas_per_group
         })
         .collect();
     // A stable sort, so that the rest of the order is kept: name servers, then group by group.
     pods.sort_by_cached_key(|w| {
         let group = group_of(&groups, w);
         let master = group.and_then(|group| group.master.as_ref());
-        let is_behind = is_well(observed, w, group).is_err_and(|u| u.still == Still::Behind);
+        let is_behind = check_healthy(observed, w, group)
+            .is_err_and(|u| u.availability == PodAvailability::Behind);
         (
             w.component,
             w.group,
-            w.component == Component::Broker && master == Some(&w.pod),
+            w.component == ClusterComponent::Broker && master == Some(&w.pod),
             !is_behind,
         )
     });
     (pods, groups)
 }
 
-fn group_of<'a>(groups: &'a [Group], wanted: &Wanted) -> Option<&'a Group> {
-    (wanted.component == Component::Broker)
+fn group_of<'a>(
+    groups: &'a [BrokerGroupState],
+    wanted: &DesiredPod,
+) -> Option<&'a BrokerGroupState> {
+    (wanted.component == ClusterComponent::Broker)
         .then(|| groups.iter().find(|group| group.group == wanted.group))
         .flatten()
 }
 
-fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> Roll {
-    let mut roll = Roll::default();
+fn plan_rolling_restart(
+    cluster: &ValidatedCluster,
+    objects: &ClusterObjects,
+    observed: &ObservedCluster,
+) -> RollingRestartPlan {
+    let mut roll = RollingRestartPlan::default();
     // A pod that a user wants to be restarted without any check.
-    let mut at_once: Option<Restart> = None;
+    let mut at_once: Option<PodRestart> = None;
     // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready pods.
-    let mut broken: Option<Restart> = None;
+    let mut broken: Option<PodRestart> = None;
     // A pod whose server runs while another of its containers fails.
-    let mut failing_sidecar: Option<(Component, Restart)> = None;
-    let mut unwell: Option<(Component, Restart)> = None;
-    let mut name_server: Option<Restart> = None;
-    let mut brokers: Vec<Candidate> = Vec::new();
-    let mut proven = Proven::default();
+    let mut failing_sidecar: Option<(ClusterComponent, PodRestart)> = None;
+    let mut unwell: Option<(ClusterComponent, PodRestart)> = None;
+    let mut name_server: Option<PodRestart> = None;
+    let mut brokers: Vec<RestartCandidate> = Vec::new();
+    let mut proven = CanaryStatus::default();
     // The first outdated and ready broker of a group.
-    let mut follower: Option<(i32, Restart)> = None;
+    let mut follower: Option<(i32, PodRestart)> = None;
     // A step that has begun. Nothing restarts until it is done.
     let mut on_its_way: Option<String> = None;
     // An unhealthy pod. Until it is healthy, only a pod that is itself outdated and not ready may restart.
@@ -650,10 +670,10 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
     // A restart that would leave a group without a majority.
     let mut at_risk: Option<String> = None;
     // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would spread the problem.
-    let mut new_and_not_well: Vec<Component> = Vec::new();
+    let mut new_and_not_well: Vec<ClusterComponent> = Vec::new();
     let mut name_servers_healthy = true;
 
-    let (pods, groups) = roll_order(cluster, observed);
+    let (pods, groups) = restart_order(cluster, observed);
     for wanted in pods {
         let name = &wanted.pod;
         let group = group_of(&groups, &wanted);
@@ -661,42 +681,42 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
         let well = if ignored {
             Ok(())
         } else {
-            is_well(observed, &wanted, group)
+            check_healthy(observed, &wanted, group)
         };
-        name_servers_healthy &= wanted.component != Component::NameServer || well.is_ok();
+        name_servers_healthy &= wanted.component != ClusterComponent::NameServer || well.is_ok();
         let Some(pod) = observed.pod(name).filter(|pod| !pod.terminating) else {
             on_its_way = on_its_way.or(well.err().map(|unwell| unwell.why));
             continue;
         };
-        let Some(revision) = settled_revision(observed.stateful_set(&wanted.stateful_set)) else {
-            on_its_way.get_or_insert_with(|| not_seen_yet(&wanted.stateful_set));
+        let Some(revision) = target_revision(observed.stateful_set(&wanted.stateful_set)) else {
+            on_its_way.get_or_insert_with(|| revision_pending_message(&wanted.stateful_set));
             continue;
         };
         let is_master = group.is_some_and(|group| group.master.as_ref() == Some(name))
-            || configured_role(cluster.mode, wanted.ordinal) == Some(Role::Master);
+            || configured_role(cluster.mode, wanted.ordinal) == Some(ReplicaRole::Master);
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
         let why = outdated(objects, pod, &revision).or_else(asked);
         // A broker that is behind serves nobody. If it has to restart anyway, pods before it need not wait for it.
         if let Err(unwell) = &well
-            && (unwell.still != Still::Behind || why.is_none())
+            && (unwell.availability != PodAvailability::Behind || why.is_none())
         {
             not_well.get_or_insert_with(|| unwell.why.clone());
         }
         let Some(why) = why else {
             if well.is_err() {
                 new_and_not_well.push(wanted.component);
-            } else if wanted.component == Component::Broker && !ignored {
+            } else if wanted.component == ClusterComponent::Broker && !ignored {
                 proven.master |= is_master;
                 proven.slave |= !is_master;
             }
             continue;
         };
-        roll.outdated.push(Outdated {
+        roll.outdated.push(OutdatedPod {
             pod: name.clone(),
             why: why.clone(),
         });
-        if pod.restart == Some(RestartAsked::Now) {
-            at_once.get_or_insert_with(|| Restart {
+        if pod.restart == Some(RestartRequest::Now) {
+            at_once.get_or_insert_with(|| PodRestart {
                 pod: name.clone(),
                 evict: false,
                 uid: pod.uid.clone(),
@@ -706,12 +726,12 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
             });
             continue;
         }
-        let risk = group.filter(|_| cluster.mode == Mode::DLedger);
-        if let Some(risk) = risk.and_then(|group| leaves_no_majority(group, &wanted, pod)) {
+        let risk = group.filter(|_| cluster.mode == ClusterMode::DLedger);
+        if let Some(risk) = risk.and_then(|group| quorum_blocker(group, &wanted, pod)) {
             at_risk.get_or_insert(risk);
             continue;
         }
-        let restart = Restart {
+        let restart = PodRestart {
             pod: name.clone(),
             evict: pod.ready,
             uid: pod.uid.clone(),
@@ -719,14 +739,14 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
             stateful_set: wanted.stateful_set.clone(),
             revision,
         };
-        match well.map_err(|unwell| unwell.still) {
-            Err(Still::Nothing) if pod.trouble.is_some() && pod.server.is_some() => {
+        match well.map_err(|unwell| unwell.availability) {
+            Err(PodAvailability::Nothing) if pod.trouble.is_some() && pod.server.is_some() => {
                 failing_sidecar.get_or_insert((wanted.component, restart));
             }
-            Err(Still::Nothing) if pod.trouble.is_some() => {
+            Err(PodAvailability::Nothing) if pod.trouble.is_some() => {
                 broken.get_or_insert(restart);
             }
-            Err(Still::Nothing) => {
+            Err(PodAvailability::Nothing) => {
                 // The leader restarts last, whether it is ready or not.
                 let before = follower.take_if(|(of, _)| {
                     *of == wanted.group && group.is_some_and(|g| g.elected.is_some())
@@ -735,9 +755,9 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
                 unwell.get_or_insert((wanted.component, first));
             }
             // The pod may still serve clients, and the state of its group is unknown.
-            Err(Still::Unknown | Still::Away) => {}
-            Ok(()) | Err(Still::Behind) => {
-                if wanted.component == Component::NameServer {
+            Err(PodAvailability::Unknown | PodAvailability::Away) => {}
+            Ok(()) | Err(PodAvailability::Behind) => {
+                if wanted.component == ClusterComponent::NameServer {
                     name_server.get_or_insert(restart);
                     continue;
                 }
@@ -745,7 +765,7 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
                     follower = Some((wanted.group, restart.clone()));
                 }
                 if brokers.last().is_none_or(|last| last.group != wanted.group) {
-                    brokers.push(Candidate {
+                    brokers.push(RestartCandidate {
                         group: wanted.group,
                         is_master,
                         restart,
@@ -758,7 +778,7 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
         .into_iter()
         .chain(unwell)
         .filter(|(component, _)| !new_and_not_well.contains(component))
-        .find(|(component, _)| *component == Component::NameServer || name_servers_healthy)
+        .find(|(component, _)| *component == ClusterComponent::NameServer || name_servers_healthy)
         .map(|(_, restart)| restart);
     roll.restart = if at_once.is_some() {
         at_once
@@ -771,9 +791,9 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
     if is_free && name_server.is_some() {
         roll.restart = name_server;
     } else if is_free && !brokers.is_empty() {
-        let mut chosen = together::choose(cluster, observed, brokers, proven).into_iter();
+        let mut chosen = parallel_restart::choose(cluster, observed, brokers, proven).into_iter();
         roll.restart = chosen.next();
-        roll.restart_too = chosen.collect();
+        roll.parallel_restarts = chosen.collect();
     }
     let at_risk = at_risk.filter(|_| roll.restart.is_none());
     roll.at_risk = on_its_way.is_none() && at_risk.is_some();
@@ -788,7 +808,11 @@ fn roll(cluster: &ValidatedCluster, objects: &Objects, observed: &Observed) -> R
 /// Why a restart must wait so that a dledger group keeps a majority of members that are up and caught up. A member that
 /// does not count towards the majority now may restart at any time. If no leader answers, only a member that is not
 /// ready may restart.
-fn leaves_no_majority(group: &Group, wanted: &Wanted, pod: &ObservedPod) -> Option<String> {
+fn quorum_blocker(
+    group: &BrokerGroupState,
+    wanted: &DesiredPod,
+    pod: &ObservedPod,
+) -> Option<String> {
     let Some(elected) = &group.elected else {
         let members = group.brokers.len();
         return pod.ready.then(|| {
@@ -796,7 +820,7 @@ fn leaves_no_majority(group: &Group, wanted: &Wanted, pod: &ObservedPod) -> Opti
                 "{} is not restarted: without an answer from the leader of {} it is unknown how many of its {members} members are up and caught up, and {} are needed",
                 wanted.pod,
                 group.name,
-                Elected::quorum(members)
+                RaftGroupState::quorum(members)
             )
         });
     };
@@ -804,7 +828,7 @@ fn leaves_no_majority(group: &Group, wanted: &Wanted, pod: &ObservedPod) -> Opti
     if !elected.active.contains(&id) {
         return None;
     }
-    let (left, needed) = elected.without(&id);
+    let (left, needed) = elected.quorum_without(&id);
     (left < needed).then(|| {
         format!(
             "{} is not restarted: {left} of the {} members of {} would be up and caught up without it, and {needed} are needed",
@@ -816,7 +840,7 @@ fn leaves_no_majority(group: &Group, wanted: &Wanted, pod: &ObservedPod) -> Opti
 }
 
 /// The revision that pods should have; `None` until Kubernetes has processed the last change.
-pub fn settled_revision(set: Option<&StatefulSet>) -> Option<String> {
+pub fn target_revision(set: Option<&StatefulSet>) -> Option<String> {
     let set = set?;
     let status = set.status.as_ref()?;
     let seen = status.observed_generation.unwrap_or(0) >= set.metadata.generation.unwrap_or(0);
@@ -824,21 +848,21 @@ pub fn settled_revision(set: Option<&StatefulSet>) -> Option<String> {
 }
 
 /// The message while the pods of a changed StatefulSet cannot be compared yet.
-pub fn not_seen_yet(stateful_set: &str) -> String {
+pub fn revision_pending_message(stateful_set: &str) -> String {
     format!("Kubernetes has not seen the last change of {stateful_set}")
 }
 
 /// Why a pod is unhealthy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unwell {
-    pub still: Still,
+pub struct UnhealthyPod {
+    pub availability: PodAvailability,
     /// A sentence.
     pub why: String,
 }
 
 /// What an unhealthy pod can still do. This decides whether a rolling restart may begin with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Still {
+pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
     Away,
     /// Kubernetes reports that it is not ready, so it serves nobody.
@@ -849,17 +873,21 @@ pub enum Still {
     Unknown,
 }
 
-impl Still {
-    fn because<T>(self, why: impl Into<String>) -> Result<T, Unwell> {
-        Err(Unwell {
-            still: self,
+impl PodAvailability {
+    fn because<T>(self, why: impl Into<String>) -> Result<T, UnhealthyPod> {
+        Err(UnhealthyPod {
+            availability: self,
             why: why.into(),
         })
     }
 }
 
 /// Whether a pod exists and is healthy.
-pub fn is_well(observed: &Observed, wanted: &Wanted, group: Option<&Group>) -> Result<(), Unwell> {
+pub fn check_healthy(
+    observed: &ObservedCluster,
+    wanted: &DesiredPod,
+    group: Option<&BrokerGroupState>,
+) -> Result<(), UnhealthyPod> {
     let name = &wanted.pod;
     let said = observed.events.get(name);
     let with = |sentence: String, said: Option<&String>| match said {
@@ -867,67 +895,75 @@ pub fn is_well(observed: &Observed, wanted: &Wanted, group: Option<&Group>) -> R
         None => sentence,
     };
     let Some(pod) = observed.pod(name) else {
-        return Still::Away.because(with(format!("{name} is being created"), said));
+        return PodAvailability::Away.because(with(format!("{name} is being created"), said));
     };
     if pod.terminating {
         let sentence = format!("{name} is being replaced");
-        return Still::Away.because(with(sentence, pod.trouble.as_ref()));
+        return PodAvailability::Away.because(with(sentence, pod.trouble.as_ref()));
     }
     if let Some(trouble) = &pod.trouble {
-        return Still::Nothing.because(with(format!("{name}: {trouble}"), said));
+        return PodAvailability::Nothing.because(with(format!("{name}: {trouble}"), said));
     }
     if !pod.ready {
         let not_ready = pod.server.as_ref().and_then(|s| s.not_ready.as_ref());
-        return Still::Nothing.because(with(format!("{name} is not ready"), not_ready.or(said)));
+        return PodAvailability::Nothing
+            .because(with(format!("{name} is not ready"), not_ready.or(said)));
     }
     let Some(server) = &pod.server else {
-        return Still::Unknown.because(format!("{name} is ready but does not answer the operator"));
+        return PodAvailability::Unknown
+            .because(format!("{name} is ready but does not answer the operator"));
     };
-    if wanted.component == Component::Broker && !server.registered {
-        return Still::Unknown.because(if observed.broker_ips.contains_key(name) {
+    if wanted.component == ClusterComponent::Broker && !server.registered {
+        return PodAvailability::Unknown.because(if observed.broker_ips.contains_key(name) {
             format!("{name} is not registered with every name server yet")
         } else {
             format!("{name} is not registered: its Service has no ClusterIP")
         });
     }
     match group {
-        Some(group) if group.brokers.len() > 1 => follows(wanted, &server.replication, group),
+        Some(group) if group.brokers.len() > 1 => check_in_sync(wanted, &server.replication, group),
         _ => Ok(()),
     }
 }
 
 /// Whether a broker of a group with copies has what the others have.
-fn follows(wanted: &Wanted, says: &Replication, group: &Group) -> Result<(), Unwell> {
+fn check_in_sync(
+    wanted: &DesiredPod,
+    says: &ReplicationStatus,
+    group: &BrokerGroupState,
+) -> Result<(), UnhealthyPod> {
     let name = &wanted.pod;
     let Some(broker) = group.broker(wanted.ordinal) else {
         return Ok(());
     };
     let Some(role) = broker.role else {
-        return Still::Unknown.because(match &group.elected {
+        return PodAvailability::Unknown.because(match &group.elected {
             None => format!("{} has no leader", group.name),
             Some(_) => format!("{name} does not report its state in {}", group.name),
         });
     };
     match (role, says) {
-        (_, Replication::Member(_))
-        | (Role::Master, Replication::Master { .. })
-        | (Role::Slave, Replication::Slave { .. }) => {}
-        (Role::Master, _) => {
-            return Still::Unknown
+        (_, ReplicationStatus::Member(_))
+        | (ReplicaRole::Master, ReplicationStatus::Master { .. })
+        | (ReplicaRole::Slave, ReplicationStatus::Slave { .. }) => {}
+        (ReplicaRole::Master, _) => {
+            return PodAvailability::Unknown
                 .because(format!("{name} does not report the state of its slaves"));
         }
-        (Role::Slave, _) => {
-            return Still::Unknown.because(format!("{name} does not report the end of its log"));
+        (ReplicaRole::Slave, _) => {
+            return PodAvailability::Unknown
+                .because(format!("{name} does not report the end of its log"));
         }
     }
     if broker.voter == Some(false) {
-        return Still::Behind.because(format!("{name} does not vote in {} yet", group.name));
+        return PodAvailability::Behind
+            .because(format!("{name} does not vote in {} yet", group.name));
     }
     match (broker.in_sync, broker.lag_bytes) {
-        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => {
-            Still::Behind.because(format!("{name} has not caught up: it is {}", behind(lag)))
-        }
-        (Some(false), _) => Still::Behind.because(format!(
+        (Some(false), Some(lag)) if lag > MAX_LAG_BYTES => PodAvailability::Behind.because(
+            format!("{name} has not caught up: it is {}", describe_lag(lag)),
+        ),
+        (Some(false), _) => PodAvailability::Behind.because(format!(
             "{name} does not follow {}",
             group.master.as_deref().unwrap_or("its master")
         )),
@@ -936,7 +972,7 @@ fn follows(wanted: &Wanted, says: &Replication, group: &Group) -> Result<(), Unw
 }
 
 /// Why a pod is outdated, if it is.
-fn outdated(objects: &Objects, pod: &ObservedPod, revision: &str) -> Option<String> {
+fn outdated(objects: &ClusterObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
     if pod.revision.as_deref() != Some(revision) {
         return Some("its image or pod settings changed".to_owned());
     }

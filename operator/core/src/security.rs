@@ -15,17 +15,17 @@ use serde_json::json;
 
 use crate::api::{SecurityMode, SecuritySpec};
 use crate::build::{config_hash, names};
-use crate::plan::{Observed, ObservedPod};
+use crate::plan::{ObservedCluster, ObservedPod};
 use crate::validate::ValidatedCluster;
 
 /// What the servers of a cluster use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Security {
+pub struct SecuritySettings {
     /// Whether there are users, and whether requests without one are refused.
     pub authentication: Option<SecurityMode>,
     /// As whom the brokers sign their requests, if there are users.
-    pub signs: Signs,
-    pub tls: Option<Tls>,
+    pub signs: PasswordRotation,
+    pub tls: Option<TlsSettings>,
     /// Clients need a certificate, too, if TLS is enforced.
     pub requires_client_certificates: bool,
 }
@@ -33,27 +33,27 @@ pub struct Security {
 /// The passwords for requests of brokers to each other, as numbers (`brokersPassword` of the spec). Each number has a user of
 /// its own, because a user has only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Signs {
+pub struct PasswordRotation {
     /// Brokers, console and operator sign with this one.
     pub with: i32,
     /// Brokers know this one, too, while some of them sign with it.
     pub knows: Option<i32>,
 }
 
-impl Default for Signs {
+impl Default for PasswordRotation {
     fn default() -> Self {
         Self::only(1)
     }
 }
 
-impl Signs {
+impl PasswordRotation {
     fn only(with: i32) -> Self {
         Self { with, knows: None }
     }
 
     /// The next step to this number: first all brokers know both, then they sign with the new one, then they forget the old
     /// one.
-    fn towards(wanted: i32, pods: &[ObservedPod]) -> Self {
+    fn step_towards(wanted: i32, pods: &[ObservedPod]) -> Self {
         let of_brokers = || pods.iter().filter_map(|pod| pod.signs);
         let in_use: BTreeSet<i32> = of_brokers().map(|signs| signs.with).collect();
         let all_know = |number| {
@@ -82,7 +82,7 @@ impl Signs {
 
 /// The certificates of a server, and what it insists on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsSettings {
     /// The Secret with its certificates.
     pub secret: String,
     /// Another Secret whose authority it trusts, while the cluster moves from one to the other.
@@ -93,7 +93,7 @@ pub struct Tls {
     pub mode: SecurityMode,
 }
 
-impl Tls {
+impl TlsSettings {
     /// Whether clients without TLS are refused.
     pub fn enforces(&self) -> bool {
         self.mode == SecurityMode::Enforcing
@@ -115,7 +115,7 @@ impl Tls {
     }
 
     /// The next step to `wanted`. Once servers check peers, only a spec without TLS ends that.
-    fn towards(wanted: Option<&Self>, pods: &[ObservedPod]) -> Option<Self> {
+    fn step_towards(wanted: Option<&Self>, pods: &[ObservedPod]) -> Option<Self> {
         let running: Vec<&Self> = pods.iter().filter_map(|pod| pod.tls.as_ref()).collect();
         let checking = running.iter().find(|tls| tls.checks);
         let Some(wanted) = wanted else {
@@ -148,8 +148,8 @@ impl Tls {
     }
 }
 
-impl Security {
-    pub(crate) fn of(cluster: &str, spec: Option<&SecuritySpec>) -> Self {
+impl SecuritySettings {
+    pub(crate) fn from_spec(cluster: &str, spec: Option<&SecuritySpec>) -> Self {
         let Some(spec) = spec else {
             return Self::default();
         };
@@ -159,10 +159,10 @@ impl Security {
             signs: spec
                 .authentication
                 .as_ref()
-                .map_or(Signs::default(), |asked| {
-                    Signs::only(asked.brokers_password)
+                .map_or(PasswordRotation::default(), |asked| {
+                    PasswordRotation::only(asked.brokers_password)
                 }),
-            tls: tls.map(|asked| Tls {
+            tls: tls.map(|asked| TlsSettings {
                 secret: asked
                     .secret_name
                     .clone()
@@ -184,25 +184,28 @@ impl Security {
     }
 
     /// Whether the cluster has neither users nor certificates.
-    pub fn is_off(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         self.authentication.is_none() && self.tls.is_none()
     }
 }
 
 /// What the servers should use for now, on the way to what the spec asks for.
-pub fn now(cluster: &ValidatedCluster, observed: &Observed) -> Security {
+pub fn effective_settings(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> SecuritySettings {
     let wanted = &cluster.security;
-    let tls = Tls::towards(wanted.tls.as_ref(), &observed.pods);
+    let tls = TlsSettings::step_towards(wanted.tls.as_ref(), &observed.pods);
     // Until no broker refuses requests without a user, all servers and the operator need theirs.
     let enforced = observed.pods.iter().any(|pod| pod.enforces_users);
     let passing = enforced.then_some(SecurityMode::Permissive);
     let last = observed.pods.iter().find_map(|pod| pod.signs);
     let signs = match (wanted.authentication, passing, last) {
-        (Some(_), ..) => Signs::towards(wanted.signs.with, &observed.pods),
-        (None, Some(_), Some(last)) => Signs::towards(last.with, &observed.pods),
+        (Some(_), ..) => PasswordRotation::step_towards(wanted.signs.with, &observed.pods),
+        (None, Some(_), Some(last)) => PasswordRotation::step_towards(last.with, &observed.pods),
         (None, ..) => wanted.signs,
     };
-    Security {
+    SecuritySettings {
         authentication: wanted.authentication.or(passing),
         signs,
         tls,
@@ -211,8 +214,8 @@ pub fn now(cluster: &ValidatedCluster, observed: &Observed) -> Security {
 }
 
 /// Lets a cluster have what its servers should use for now.
-pub(crate) fn stage(cluster: &mut ValidatedCluster, observed: &Observed) {
-    let now = now(cluster, observed);
+pub(crate) fn apply_effective_settings(cluster: &mut ValidatedCluster, observed: &ObservedCluster) {
+    let now = effective_settings(cluster, observed);
     if now == cluster.security {
         return;
     }
@@ -230,7 +233,7 @@ pub(crate) fn stage(cluster: &mut ValidatedCluster, observed: &Observed) {
 }
 
 /// The content of a Secret, by key. It has no `Debug`, so that it gets into no log.
-pub type Data = BTreeMap<String, String>;
+pub type SecretData = BTreeMap<String, String>;
 
 /// Keys of a Secret with a user, as in the type `kubernetes.io/basic-auth`.
 pub const USERNAME: &str = "username";
@@ -238,15 +241,15 @@ pub const PASSWORD: &str = "password";
 /// Keys of a Secret with a certificate, as cert-manager writes it.
 pub const CERTIFICATE: &str = "tls.crt";
 pub const PRIVATE_KEY: &str = "tls.key";
-pub const AUTHORITY: &str = "ca.crt";
+pub const CA_CERTIFICATE: &str = "ca.crt";
 /// Keys of the brokers' Secret, with the names of the keys of `broker.conf` for which they are.
-pub const FIRST_USER: &str = "initAuthenticationUser";
+pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
 
 /// Name of the first user, unless the Secret was there before.
 pub const ADMIN: &str = "admin";
 /// Name of the user of brokers, console and operator. `number` is `brokersPassword` of the spec.
-pub fn internal(number: i32) -> String {
+pub fn internal_username(number: i32) -> String {
     const INTERNAL: &str = "rocketcluster";
     match number {
         1 => INTERNAL.to_owned(),
@@ -258,7 +261,7 @@ pub fn internal(number: i32) -> String {
 pub const RANDOM_BYTES: usize = 16;
 
 /// The Secret of a new user.
-pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> Data {
+pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> SecretData {
     let password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
     [(USERNAME, name.to_owned()), (PASSWORD, password)]
         .map(|(key, value)| (key.to_owned(), value))
@@ -266,18 +269,18 @@ pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> Data {
 }
 
 /// The brokers' Secret: their own user, and the values of their keys.
-pub fn of_brokers(own: &Data, admin: &Data) -> Data {
+pub fn broker_secret_data(own: &SecretData, admin: &SecretData) -> SecretData {
     let mut all = own.clone();
-    let text = |data: &Data, key: &str| data.get(key).cloned().unwrap_or_default();
+    let text = |data: &SecretData, key: &str| data.get(key).cloned().unwrap_or_default();
     let first = json!({"username": text(admin, USERNAME), "password": text(admin, PASSWORD)});
     let inner = json!({"accessKey": text(own, USERNAME), "secretKey": text(own, PASSWORD)});
-    all.insert(FIRST_USER.to_owned(), first.to_string());
+    all.insert(INITIAL_USER.to_owned(), first.to_string());
     all.insert(BROKERS_USER.to_owned(), inner.to_string());
     all
 }
 
 /// Why nobody can sign in with the user in a Secret, if so.
-pub fn check_user(data: &Data) -> Result<(), String> {
+pub fn check_user(data: &SecretData) -> Result<(), String> {
     for key in [USERNAME, PASSWORD] {
         let text = data.get(key).map_or("", String::as_str);
         if text.is_empty() {
@@ -293,7 +296,7 @@ pub fn check_user(data: &Data) -> Result<(), String> {
 }
 
 /// The same for the Secret of a user with this name.
-pub fn check_user_named(wanted: &str, data: &Data) -> Result<(), String> {
+pub fn check_user_named(wanted: &str, data: &SecretData) -> Result<(), String> {
     check_user(data)?;
     match &data[USERNAME] {
         name if name == wanted => Ok(()),
@@ -302,8 +305,8 @@ pub fn check_user_named(wanted: &str, data: &Data) -> Result<(), String> {
 }
 
 /// Why servers cannot use the certificate in a Secret, if so.
-pub fn check_certificate(data: &Data) -> Result<(), String> {
-    match [CERTIFICATE, PRIVATE_KEY, AUTHORITY]
+pub fn check_certificate(data: &SecretData) -> Result<(), String> {
+    match [CERTIFICATE, PRIVATE_KEY, CA_CERTIFICATE]
         .into_iter()
         .find(|key| data.get(*key).is_none_or(String::is_empty))
     {
@@ -314,18 +317,18 @@ pub fn check_certificate(data: &Data) -> Result<(), String> {
 
 const DAY: u64 = 86_400;
 /// How long the operator's own authority is valid.
-const AUTHORITY_DAYS: u64 = 3_650;
+const CA_VALIDITY_DAYS: u64 = 3_650;
 /// How long a certificate of the servers is valid.
 const CERTIFICATE_DAYS: u64 = 365;
 /// A certificate is renewed when it is valid for less than this time.
-const RENEWED_DAYS: i64 = 120;
+const RENEW_BEFORE_DAYS: i64 = 120;
 /// Certificates are valid from some time ago, for machines whose clocks are late.
-const LATE_CLOCK: u64 = 3_600;
+const CLOCK_SKEW_SECONDS: u64 = 3_600;
 
 /// Whether a certificate that expires then is to be renewed. All times are seconds since 1970.
-pub fn is_due(expires: i64, now: i64) -> bool {
-    const SECONDS_OF_A_DAY: i64 = 86_400;
-    expires - now < RENEWED_DAYS * SECONDS_OF_A_DAY
+pub fn needs_renewal(expires: i64, now: i64) -> bool {
+    const SECONDS_PER_DAY: i64 = 86_400;
+    expires - now < RENEW_BEFORE_DAYS * SECONDS_PER_DAY
 }
 
 fn parameters(
@@ -339,20 +342,20 @@ fn parameters(
     parameters.distinguished_name.push(DnType::CommonName, name);
     let now = u64::try_from(now).unwrap_or(0);
     let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    parameters.not_before = at(now.saturating_sub(LATE_CLOCK));
+    parameters.not_before = at(now.saturating_sub(CLOCK_SKEW_SECONDS));
     parameters.not_after = at(now + days * DAY);
     Ok(parameters)
 }
 
-fn authority_parameters(cluster: &str, now: i64) -> Result<CertificateParams, rcgen::Error> {
+fn ca_parameters(cluster: &str, now: i64) -> Result<CertificateParams, rcgen::Error> {
     let name = format!("RocketCluster {cluster}");
-    let mut parameters = parameters(&name, Vec::new(), now, AUTHORITY_DAYS)?;
+    let mut parameters = parameters(&name, Vec::new(), now, CA_VALIDITY_DAYS)?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(parameters)
 }
 
-fn pair(certificate: String, key: &KeyPair) -> Data {
+fn pair(certificate: String, key: &KeyPair) -> SecretData {
     [
         (CERTIFICATE.to_owned(), certificate),
         (PRIVATE_KEY.to_owned(), key.serialize_pem()),
@@ -361,22 +364,22 @@ fn pair(certificate: String, key: &KeyPair) -> Data {
 }
 
 /// A new authority for one cluster.
-pub fn authority(cluster: &str, now: i64) -> Result<Data, rcgen::Error> {
+pub fn generate_ca(cluster: &str, now: i64) -> Result<SecretData, rcgen::Error> {
     let key = KeyPair::generate()?;
-    let made = authority_parameters(cluster, now)?.self_signed(&key)?;
+    let made = ca_parameters(cluster, now)?.self_signed(&key)?;
     Ok(pair(made.pem(), &key))
 }
 
 /// A new certificate for all servers of a cluster, signed by its authority.
-pub fn certificate(
+pub fn issue_certificate(
     cluster: &ValidatedCluster,
-    authority: &Data,
+    authority: &SecretData,
     now: i64,
-) -> Result<Data, rcgen::Error> {
+) -> Result<SecretData, rcgen::Error> {
     let text = |key: &str| authority.get(key).map_or("", String::as_str);
     let (name, namespace) = (&cluster.name, &cluster.namespace);
     let issuer = Issuer::new(
-        authority_parameters(name, now)?,
+        ca_parameters(name, now)?,
         KeyPair::from_pem(text(PRIVATE_KEY))?,
     );
     let servers = names::name_server(name);
@@ -396,7 +399,7 @@ pub fn certificate(
     ];
     let key = KeyPair::generate()?;
     let mut made = pair(parameters.signed_by(&key, &issuer)?.pem(), &key);
-    made.insert(AUTHORITY.to_owned(), text(CERTIFICATE).to_owned());
+    made.insert(CA_CERTIFICATE.to_owned(), text(CERTIFICATE).to_owned());
     Ok(made)
 }
 
@@ -410,13 +413,13 @@ mod tests {
     use crate::plan::plan;
 
     /// Lets all pods restart with what the plan asks for. Returns it.
-    fn roll(cluster: &ValidatedCluster, observed: &mut Observed) -> String {
+    fn roll(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> String {
         let next = plan(cluster, observed).cluster;
         *observed = healthy(&next);
         text(next.security.tls)
     }
 
-    fn text(tls: Option<Tls>) -> String {
+    fn text(tls: Option<TlsSettings>) -> String {
         tls.map_or("none".to_owned(), |tls| {
             format!("{} {} {:?}", tls.secret, tls.checks, tls.mode)
         })
@@ -431,7 +434,10 @@ mod tests {
         let (own, enforcing) = ("demo-rocketmq-tls", with(json!({"mode": "Enforcing"})));
         let has = |secret: &str| format!("{secret} false Permissive");
         // A new cluster has no servers that could be in the way.
-        let new = plan(&enforcing, &Observed::default()).cluster.security.tls;
+        let new = plan(&enforcing, &ObservedCluster::default())
+            .cluster
+            .security
+            .tls;
         assert_eq!(text(new), format!("{own} true Enforcing"));
 
         let plain = cluster(json!({"mode": "2m-2s-async"}));
@@ -454,7 +460,11 @@ mod tests {
 
     /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each,
     /// all servers must enforce TLS, check their peers and accept each other.
-    fn restart_pods(cluster: &ValidatedCluster, observed: &mut Observed, limit: usize) -> usize {
+    fn restart_pods(
+        cluster: &ValidatedCluster,
+        observed: &mut ObservedCluster,
+        limit: usize,
+    ) -> usize {
         for restarts in 0..limit {
             let set = plan(cluster, observed).objects.stateful_sets.remove(0);
             let next = tls_of(&set.spec.unwrap().template.spec.unwrap());
@@ -463,7 +473,7 @@ mod tests {
                 return restarts;
             };
             pod.tls = next;
-            let all: Vec<&Tls> = observed
+            let all: Vec<&TlsSettings> = observed
                 .pods
                 .iter()
                 .map(|pod| pod.tls.as_ref().unwrap())
@@ -499,7 +509,10 @@ mod tests {
         let enforcing = with(json!({"mode": "Enforcing"}));
         let mut observed = healthy(&enforcing);
         observed.pods[0].tls = None;
-        assert_eq!(now(&enforcing, &observed), enforcing.security);
+        assert_eq!(
+            effective_settings(&enforcing, &observed),
+            enforcing.security
+        );
     }
 
     #[test]
@@ -541,7 +554,7 @@ mod tests {
 
         // A change that was interrupted in the middle is finished first.
         let signs = |with, knows| ObservedPod {
-            signs: Some(Signs {
+            signs: Some(PasswordRotation {
                 with,
                 knows: Some(knows),
             }),
@@ -549,15 +562,15 @@ mod tests {
         };
         let halfway = [signs(1, 2), signs(2, 1)];
         assert_eq!(
-            Signs::towards(3, &halfway),
-            Signs {
+            PasswordRotation::step_towards(3, &halfway),
+            PasswordRotation {
                 with: 2,
                 knows: Some(1)
             }
         );
         assert_eq!(
-            Signs::towards(1, &halfway),
-            Signs {
+            PasswordRotation::step_towards(1, &halfway),
+            PasswordRotation {
                 with: 1,
                 knows: Some(2)
             }
@@ -583,11 +596,11 @@ mod tests {
 
     #[test]
     fn the_brokers_get_both_users() {
-        let (admin, own) = (user(ADMIN, [7; 16]), user(&internal(1), [8; 16]));
+        let (admin, own) = (user(ADMIN, [7; 16]), user(&internal_username(1), [8; 16]));
         assert_eq!(admin[PASSWORD], "07".repeat(16));
-        let all = of_brokers(&own, &admin);
+        let all = broker_secret_data(&own, &admin);
         assert_eq!(
-            all[FIRST_USER],
+            all[INITIAL_USER],
             format!(r#"{{"password":"{}","username":"admin"}}"#, "07".repeat(16))
         );
         assert!(all[BROKERS_USER].contains(r#""accessKey":"rocketcluster""#));

@@ -20,20 +20,20 @@ use k8s_openapi::jiff::Timestamp;
 use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 use crate::api::{
-    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, RocketClusterStatus, Role,
-    WaitStatus,
+    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
+    RocketClusterStatus, WaitStatus,
 };
 use crate::build::{
-    BROKER_GRPC_PORT, BROKER_PORT, Component, LABEL_CLUSTER, LABEL_COMPONENT, NAME_SERVER_PORT,
-    configured_role, names,
+    BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
+    NAME_SERVER_PORT, configured_role, names,
 };
-use crate::plan::group::{Elected, Group};
-use crate::plan::together;
+use crate::plan::group::{BrokerGroupState, RaftGroupState};
+use crate::plan::parallel_restart;
 use crate::plan::{
-    Observed, ObservedPod, Plan, QUORUM_AT_RISK, REBUILD_REFUSED, Unwell, Wanted, is_well,
-    settings_version, volume_size, wanted_pods,
+    DesiredPod, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan,
+    UnhealthyPod, check_healthy, desired_pods, settings_version, volume_size,
 };
-use crate::turn::{UPDATING, WAITS_FOR_TURN};
+use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::ValidatedCluster;
 
 /// The cluster works as requested.
@@ -55,7 +55,7 @@ pub(crate) const RECONCILING: &str = "Reconciling";
 pub const STALLED: &str = "Stalled";
 
 /// A message names at most this many pods; the others are counted.
-const NAMED_PODS: usize = 5;
+const MAX_LISTED_PODS: usize = 5;
 /// Longest message. The API server accepts 32768 letters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
 /// At most this many waits are stored.
@@ -75,14 +75,14 @@ const MISSING_WAIT_SECONDS: i64 = 60;
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
 /// A condition without its time.
-pub(crate) struct Says {
+pub(crate) struct ConditionUpdate {
     kind: &'static str,
-    truth: bool,
+    status: bool,
     reason: String,
     message: String,
 }
 
-impl Says {
+impl ConditionUpdate {
     pub(crate) fn new(
         kind: &'static str,
         truth: bool,
@@ -91,7 +91,7 @@ impl Says {
     ) -> Self {
         Self {
             kind,
-            truth,
+            status: truth,
             reason: reason.into(),
             message: message.into(),
         }
@@ -100,25 +100,25 @@ impl Says {
 
 /// The status after a plan was carried out.
 pub fn status(
-    plan: &Plan,
-    observed: &Observed,
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
-    let wanted = wanted_pods(cluster);
-    let groups: Vec<Group> = (0..cluster.broker.groups)
-        .map(|group| Group::of(cluster, observed, group))
+    let wanted = desired_pods(cluster);
+    let groups: Vec<BrokerGroupState> = (0..cluster.broker.groups)
+        .map(|group| BrokerGroupState::observe(cluster, observed, group))
         .collect();
-    let well = |w: &Wanted| well(observed, w, &groups);
-    let count = |component: Component| {
+    let well = |w: &DesiredPod| healthy(observed, w, &groups);
+    let count = |component: ClusterComponent| {
         let all = wanted.iter().filter(|w| w.component == component);
         let well = all.clone().filter(|w| well(w).is_ok()).count();
         (well, all.count())
     };
-    let (name_servers_well, name_servers) = count(Component::NameServer);
-    let (brokers_well, brokers) = count(Component::Broker);
-    let unwell: Vec<(&Wanted, String)> = wanted
+    let (name_servers_well, name_servers) = count(ClusterComponent::NameServer);
+    let (brokers_well, brokers) = count(ClusterComponent::Broker);
+    let unwell: Vec<(&DesiredPod, String)> = wanted
         .iter()
         .filter_map(|w| Some((w, well(w).err()?.why)))
         .collect();
@@ -131,9 +131,9 @@ pub fn status(
         && is_planned(cluster, observed, &unwell, &waiting, previous, now)
     {
         let message = format!("a rolling restart goes on; {}", list(&troubles));
-        Says::new(READY, true, ROLLING, message)
+        ConditionUpdate::new(READY, true, ROLLING, message)
     } else if troubles.is_empty() {
-        Says::new(
+        ConditionUpdate::new(
             READY,
             true,
             "AllRegistered",
@@ -148,12 +148,12 @@ pub fn status(
         } else {
             "BrokersNotRegistered"
         };
-        Says::new(READY, false, reason, list(&troubles))
+        ConditionUpdate::new(READY, false, reason, list(&troubles))
     };
 
-    let scale_in = scale_in::row(plan, previous, now);
+    let scale_in = scale_in::scale_in_status(plan, previous, now);
     let progressing = if cluster.paused {
-        Says::new(
+        ConditionUpdate::new(
             PROGRESSING,
             false,
             "Paused",
@@ -161,19 +161,19 @@ pub fn status(
         )
     } else if cluster.hibernated && plan.waiting.is_none() {
         let message = "spec.hibernated is true: no pod runs, and all volumes stay";
-        Says::new(PROGRESSING, false, "Hibernated", message)
+        ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
     } else if let Some(rebuild) = &plan.rebuild {
         let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
-        Says::new(PROGRESSING, true, ROLLING, message)
+        ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
     } else if let Some(restart) = &plan.restart {
-        Says::new(
+        ConditionUpdate::new(
             PROGRESSING,
             true,
             ROLLING,
             format!(
                 "restarting {}{} ({}), {} to go",
                 restart.pod,
-                match plan.restart_too.len() {
+                match plan.parallel_restarts.len() {
                     0 => String::new(),
                     others => format!(" and {} of other groups", plural(others, "broker")),
                 },
@@ -182,7 +182,7 @@ pub fn status(
             ),
         )
     } else if let Some(step) = &plan.member_step {
-        Says::new(
+        ConditionUpdate::new(
             PROGRESSING,
             true,
             "ChangingMembers",
@@ -190,10 +190,10 @@ pub fn status(
         )
     } else if plan.at_risk {
         let waiting = plan.waiting.as_deref().unwrap_or_default();
-        Says::new(PROGRESSING, true, QUORUM_AT_RISK, waiting)
+        ConditionUpdate::new(PROGRESSING, true, QUORUM_AT_RISK, waiting)
     } else if !plan.outdated.is_empty() {
         let waiting = plan.waiting.as_deref().unwrap_or("the next look");
-        Says::new(
+        ConditionUpdate::new(
             PROGRESSING,
             true,
             ROLLING,
@@ -203,12 +203,12 @@ pub fn status(
             ),
         )
     } else if let (Some(row), None) = (&scale_in, &plan.waiting) {
-        Says::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
+        ConditionUpdate::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
     } else if let Some(waiting) = &plan.waiting {
         let reason = if rolls { ROLLING } else { "Waiting" };
-        Says::new(PROGRESSING, true, reason, waiting.clone())
+        ConditionUpdate::new(PROGRESSING, true, reason, waiting.clone())
     } else {
-        Says::new(
+        ConditionUpdate::new(
             PROGRESSING,
             false,
             "UpToDate",
@@ -219,25 +219,25 @@ pub fn status(
     // `Ready` is about messages, so it does not depend on the console.
     waiting.extend(console::wait(cluster, observed, previous, now));
     // A planned restart takes the one member that a group can spare.
-    let to_spare: &[Group] = if rolls { &[] } else { &groups };
-    let mut degraded = needs_the_user(plan, observed, &wanted, to_spare, &waiting, now);
+    let to_spare: &[BrokerGroupState] = if rolls { &[] } else { &groups };
+    let mut degraded = degraded_condition(plan, observed, &wanted, to_spare, &waiting, now);
     let others = [
-        scale_in::trouble(plan, scale_in.as_ref(), now),
-        not_saved(observed),
+        scale_in::degraded_reason(plan, scale_in.as_ref(), now),
+        overdue_backups(observed),
     ];
     for (reason, message) in others.into_iter().flatten() {
-        degraded = match degraded.truth {
-            true => Says::new(
+        degraded = match degraded.status {
+            true => ConditionUpdate::new(
                 DEGRADED,
                 true,
                 degraded.reason,
                 format!("{}; {message}", degraded.message),
             ),
-            false => Says::new(DEGRADED, true, reason, message),
+            false => ConditionUpdate::new(DEGRADED, true, reason, message),
         };
     }
 
-    let for_tools = for_tools(plan, &progressing, &degraded);
+    let for_tools = kstatus_condition(plan, &progressing, &degraded);
     let mut says = vec![progressing, degraded, update_pending(plan, previous)];
     // A hibernated cluster is as requested, but nobody should wait for it.
     if !cluster.hibernated {
@@ -245,7 +245,7 @@ pub fn status(
     }
     says.extend(for_tools);
     if let Some(warning) = cluster.security.warning() {
-        says.push(Says::new(
+        says.push(ConditionUpdate::new(
             SECURITY_WARNING,
             true,
             "UsersWithoutTls",
@@ -266,10 +266,10 @@ pub fn status(
         .collect();
     let mut rows: Vec<BrokerStatus> = wanted
         .iter()
-        .filter(|w| w.component == Component::Broker)
-        .map(|w| broker_row(plan, observed, w, &groups, well(w).is_ok()))
+        .filter(|w| w.component == ClusterComponent::Broker)
+        .map(|w| broker_status(plan, observed, w, &groups, well(w).is_ok()))
         .collect();
-    rows.sort_by_key(|row| natural(&row.pod));
+    rows.sort_by_key(|row| natural_sort_key(&row.pod));
     // The first broker of each group has what was restored, and the others copy it.
     let first_ones =
         (0..cluster.broker.groups).map(|group| names::broker_pod(&cluster.name, group, 0));
@@ -301,31 +301,31 @@ pub fn status(
             let host = names::service_host(&group, &cluster.namespace);
             GrpcStatus {
                 address: format!("{host}:{BROKER_GRPC_PORT}"),
-                external_address: observed.external.entry_for_grpc(),
+                external_address: observed.external.grpc_endpoints(),
             }
         }),
         restored: cluster.broker.restore.is_some()
             && (previous.is_some_and(|status| status.restored) || has_begun),
         brokers: rows,
-        console: console::row(cluster, observed),
+        console: console::console_status(cluster, observed),
         waiting,
         scale_in,
         overrides: overrides(cluster, observed),
-        broker_volume_size: volume_size(observed, Component::Broker),
-        name_server_volume_size: volume_size(observed, Component::NameServer),
+        broker_volume_size: volume_size(observed, ClusterComponent::Broker),
+        name_server_volume_size: volume_size(observed, ClusterComponent::NameServer),
         masters: masters(&groups),
         terms: terms(&groups),
         in_sync: in_sync(&groups),
         broker_groups: groups
             .iter()
             .filter(|group| group.brokers.len() > 1)
-            .map(group_row)
+            .map(group_status)
             .collect(),
         groups: i32::try_from(observed.groups().count()).ok(),
         selector: Some(format!(
             "{LABEL_CLUSTER}={},{LABEL_COMPONENT}={}",
             cluster.name,
-            Component::Broker.as_str()
+            ClusterComponent::Broker.as_str()
         )),
         ready_brokers: Some(format!("{brokers_well}/{brokers}")),
         ready_name_servers: Some(format!("{name_servers_well}/{name_servers}")),
@@ -333,7 +333,7 @@ pub fn status(
 }
 
 /// Brokers whose stores have not been backed up for too long.
-fn not_saved(observed: &Observed) -> Option<(&'static str, String)> {
+fn overdue_backups(observed: &ObservedCluster) -> Option<(&'static str, String)> {
     let why = |pod: &ObservedPod| {
         let why = pod.server.as_ref()?.not_saved.as_ref()?;
         Some(format!("{} is not backed up: {why}", pod.name))
@@ -343,7 +343,7 @@ fn not_saved(observed: &Observed) -> Option<(&'static str, String)> {
 }
 
 /// What users have asked for that differs from normal operation, a sentence each.
-fn overrides(cluster: &ValidatedCluster, observed: &Observed) -> Vec<String> {
+fn overrides(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Vec<String> {
     let mut all = Vec::new();
     if cluster.paused {
         all.push("the cluster is paused: the operator changes nothing".to_owned());
@@ -372,12 +372,12 @@ fn overrides(cluster: &ValidatedCluster, observed: &Observed) -> Vec<String> {
 const ROLLING: &str = "Rolling";
 
 /// Whether a rolling restart goes on. When its last pod is away, no other pod is outdated any more.
-fn is_rolling(plan: &Plan, previous: Option<&RocketClusterStatus>) -> bool {
-    !plan.outdated.is_empty() || plan.waiting.is_some() && says_rolling(previous)
+fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> bool {
+    !plan.outdated.is_empty() || plan.waiting.is_some() && reports_rolling(previous)
 }
 
 /// Whether a status says that a rolling restart goes on.
-pub fn says_rolling(status: Option<&RocketClusterStatus>) -> bool {
+pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
     let mut conditions = status.iter().flat_map(|status| &status.conditions);
     conditions.any(|c| c.type_ == PROGRESSING && c.reason == ROLLING)
 }
@@ -386,8 +386,8 @@ pub fn says_rolling(status: Option<&RocketClusterStatus>) -> bool {
 /// because they have no master or no name server.
 fn is_planned(
     cluster: &ValidatedCluster,
-    observed: &Observed,
-    unwell: &[(&Wanted, String)],
+    observed: &ObservedCluster,
+    unwell: &[(&DesiredPod, String)],
     waiting: &[WaitStatus],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
@@ -400,23 +400,30 @@ fn is_planned(
     let fails = pods().flatten().any(|pod| pod.trouble.is_some());
     let in_time = waiting
         .iter()
-        .all(|wait| lasts(wait, now) < LONG_WAIT_SECONDS);
-    was_ready && pods().filter(is_away).count() <= together::most(cluster) && !fails && in_time
+        .all(|wait| elapsed_seconds(wait, now) < LONG_WAIT_SECONDS);
+    was_ready
+        && pods().filter(is_away).count() <= parallel_restart::max_unavailable_groups(cluster)
+        && !fails
+        && in_time
 }
 
-fn lasts(wait: &WaitStatus, now: &Time) -> i64 {
+fn elapsed_seconds(wait: &WaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
 /// The conditions by which tools that know no RocketClusters see whether a change is done.
-fn for_tools(plan: &Plan, progressing: &Says, degraded: &Says) -> Option<Says> {
+fn kstatus_condition(
+    plan: &ReconcilePlan,
+    progressing: &ConditionUpdate,
+    degraded: &ConditionUpdate,
+) -> Option<ConditionUpdate> {
     // A request for one pod says nothing about the spec.
     let refused = plan
         .refusals
         .iter()
         .find(|refusal| ![QUORUM_AT_RISK, REBUILD_REFUSED].contains(&refusal.reason));
     if let Some(refused) = refused {
-        return Some(Says::new(
+        return Some(ConditionUpdate::new(
             STALLED,
             true,
             refused.reason,
@@ -425,15 +432,20 @@ fn for_tools(plan: &Plan, progressing: &Says, degraded: &Says) -> Option<Says> {
     }
     if [DEADLINE_EXCEEDED, scale_in::BLOCKED].contains(&degraded.reason.as_str()) {
         let message = degraded.message.clone();
-        return Some(Says::new(STALLED, true, degraded.reason.clone(), message));
+        return Some(ConditionUpdate::new(
+            STALLED,
+            true,
+            degraded.reason.clone(),
+            message,
+        ));
     }
-    progressing.truth.then(|| {
+    progressing.status.then(|| {
         let message = progressing.message.clone();
-        Says::new(RECONCILING, true, progressing.reason.clone(), message)
+        ConditionUpdate::new(RECONCILING, true, progressing.reason.clone(), message)
     })
 }
 
-fn update_pending(plan: &Plan, previous: Option<&RocketClusterStatus>) -> Says {
+fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
     let own = &plan.cluster.operator_version;
     if let Some(update) = &plan.update {
         let from = update.from.as_deref().unwrap_or("an earlier version");
@@ -445,24 +457,24 @@ fn update_pending(plan: &Plan, previous: Option<&RocketClusterStatus>) -> Says {
         let message = format!(
             "the pods keep the settings of operator {from} until their update to {own}: {why}"
         );
-        return Says::new(UPDATE_PENDING, true, reason, message);
+        return ConditionUpdate::new(UPDATE_PENDING, true, reason, message);
     }
     let mut before = previous.iter().flat_map(|status| &status.conditions);
     let was_updating = before.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    if (plan.takes_update || was_updating) && !plan.is_settled() {
+    if (plan.takes_update || was_updating) && !plan.is_converged() {
         return updating(own);
     }
     let message = format!("the pods have the settings of operator {own}");
-    Says::new(UPDATE_PENDING, false, "UpToDate", message)
+    ConditionUpdate::new(UPDATE_PENDING, false, "UpToDate", message)
 }
 
-fn updating(version: &str) -> Says {
+fn updating(version: &str) -> ConditionUpdate {
     let message = format!("the pods are getting the settings of operator {version}");
-    Says::new(UPDATE_PENDING, true, UPDATING, message)
+    ConditionUpdate::new(UPDATE_PENDING, true, UPDATING, message)
 }
 
 /// The last known status, with the note that the update to this version begins now.
-pub fn begins_update(
+pub fn with_update_started(
     previous: Option<&RocketClusterStatus>,
     generation: Option<i64>,
     version: &str,
@@ -484,15 +496,15 @@ pub fn refused(
     now: &Time,
 ) -> RocketClusterStatus {
     let says = vec![
-        Says::new(READY, false, reason, message),
-        Says::new(
+        ConditionUpdate::new(READY, false, reason, message),
+        ConditionUpdate::new(
             PROGRESSING,
             false,
             reason,
             "the running cluster is not changed until the spec is valid",
         ),
-        Says::new(DEGRADED, true, reason, message),
-        Says::new(STALLED, true, reason, message),
+        ConditionUpdate::new(DEGRADED, true, reason, message),
+        ConditionUpdate::new(STALLED, true, reason, message),
     ];
     RocketClusterStatus {
         observed_generation: generation,
@@ -503,7 +515,7 @@ pub fn refused(
 }
 
 /// A step that failed.
-pub struct Failure<'a> {
+pub struct ReconcileFailure<'a> {
     pub reason: &'a str,
     pub message: &'a str,
     /// The next attempt fails as well, until the user does something.
@@ -515,20 +527,20 @@ pub fn failed(
     operator_version: &str,
     known: RocketClusterStatus,
     generation: Option<i64>,
-    failure: &Failure<'_>,
+    failure: &ReconcileFailure<'_>,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> RocketClusterStatus {
-    let Failure {
+    let ReconcileFailure {
         reason,
         message,
         only_user,
     } = *failure;
-    let says = Says::new(DEGRADED, true, reason, message);
+    let says = ConditionUpdate::new(DEGRADED, true, reason, message);
     let mut status = with_condition(known, says, generation, previous, now);
     if only_user {
         status.conditions.retain(|c| c.type_ != RECONCILING);
-        let says = Says::new(STALLED, true, reason, message);
+        let says = ConditionUpdate::new(STALLED, true, reason, message);
         status = with_condition(status, says, generation, previous, now);
     }
     // Otherwise other clusters would wait for this one.
@@ -543,7 +555,7 @@ pub fn failed(
 
 fn with_condition(
     mut status: RocketClusterStatus,
-    says: Says,
+    says: ConditionUpdate,
     generation: Option<i64>,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
@@ -555,7 +567,7 @@ fn with_condition(
 }
 
 fn conditions(
-    says: Vec<Says>,
+    says: Vec<ConditionUpdate>,
     generation: Option<i64>,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
@@ -568,12 +580,12 @@ fn conditions(
 
 /// The condition as it is stored. `before` has the conditions of the last status.
 pub(crate) fn condition(
-    says: Says,
+    says: ConditionUpdate,
     generation: Option<i64>,
     before: &[Condition],
     now: &Time,
 ) -> Condition {
-    let truth = if says.truth { "True" } else { "False" };
+    let truth = if says.status { "True" } else { "False" };
     let same = before
         .iter()
         .find(|c| c.type_ == says.kind && c.status == truth);
@@ -587,18 +599,22 @@ pub(crate) fn condition(
     }
 }
 
-fn well(observed: &Observed, wanted: &Wanted, groups: &[Group]) -> Result<(), Unwell> {
-    let group = (wanted.component == Component::Broker)
+fn healthy(
+    observed: &ObservedCluster,
+    wanted: &DesiredPod,
+    groups: &[BrokerGroupState],
+) -> Result<(), UnhealthyPod> {
+    let group = (wanted.component == ClusterComponent::Broker)
         .then(|| groups.iter().find(|group| group.group == wanted.group))
         .flatten();
-    is_well(observed, wanted, group)
+    check_healthy(observed, wanted, group)
 }
 
 /// All current waits: pods, and the next step if it waits for something else. A wait that was there before keeps its
 /// start.
 fn waits(
-    plan: &Plan,
-    unwell: &[(&Wanted, String)],
+    plan: &ReconcilePlan,
+    unwell: &[(&DesiredPod, String)],
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Vec<WaitStatus> {
@@ -631,14 +647,14 @@ fn wait(
 }
 
 /// Everything that the user has to know: refused changes, failures, and waits that take too long.
-fn needs_the_user(
-    plan: &Plan,
-    observed: &Observed,
-    wanted: &[Wanted],
-    groups: &[Group],
+fn degraded_condition(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    wanted: &[DesiredPod],
+    groups: &[BrokerGroupState],
     waiting: &[WaitStatus],
     now: &Time,
-) -> Says {
+) -> ConditionUpdate {
     let mut reason = plan.refusals.first().map(|refusal| refusal.reason);
     let mut sentences: Vec<String> = plan.refusals.iter().map(|r| r.message.clone()).collect();
     let failing: Vec<&ObservedPod> = wanted
@@ -655,7 +671,7 @@ fn needs_the_user(
             None => format!("{}: {trouble}", pod.name),
         }));
     }
-    if let Some(trouble) = console::trouble(&plan.cluster, observed) {
+    if let Some(trouble) = console::failure_reason(&plan.cluster, observed) {
         reason.get_or_insert("PodsFailing");
         sentences.push(trouble);
     }
@@ -669,10 +685,10 @@ fn needs_the_user(
             None => ("FailedCreate", REFUSED_WAIT_SECONDS),
             Some(_) => ("PodsFailing", NOT_STARTED_WAIT_SECONDS),
         };
-        if said && lasts(wait, now) >= known.1 {
+        if said && elapsed_seconds(wait, now) >= known.1 {
             reason.get_or_insert(known.0);
             sentences.push(with_remedy(wait.message.clone()));
-        } else if lasts(wait, now) >= LONG_WAIT_SECONDS {
+        } else if elapsed_seconds(wait, now) >= LONG_WAIT_SECONDS {
             reason.get_or_insert(DEADLINE_EXCEEDED);
             sentences.push(format!(
                 "for more than {} minutes: {}{}",
@@ -684,17 +700,17 @@ fn needs_the_user(
     }
     // A refusal with the same reason already has the numbers.
     if reason != Some(QUORUM_AT_RISK)
-        && let Some(groups) = nobody_to_spare(plan, groups, |pod| {
+        && let Some(groups) = groups_at_minimum_quorum(plan, groups, |pod| {
             let mut waits = waiting.iter().filter(|wait| wait.r#for == pod);
-            waits.any(|wait| lasts(wait, now) >= MISSING_WAIT_SECONDS)
+            waits.any(|wait| elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
         })
     {
         reason.get_or_insert(QUORUM_AT_RISK);
         sentences.push(groups);
     }
     match reason {
-        Some(reason) => Says::new(DEGRADED, true, reason, list(&sentences)),
-        None => Says::new(
+        Some(reason) => ConditionUpdate::new(DEGRADED, true, reason, list(&sentences)),
+        None => ConditionUpdate::new(
             DEGRADED,
             false,
             "AsAsked",
@@ -704,7 +720,12 @@ fn needs_the_user(
 }
 
 /// What the user can do about a pod that is waited for too long, if the wait itself does not say it.
-fn remedy(plan: &Plan, observed: &Observed, wanted: &[Wanted], pod: &str) -> String {
+fn remedy(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    wanted: &[DesiredPod],
+    pod: &str,
+) -> String {
     let Some(wanted) = wanted.iter().find(|w| w.pod == pod) else {
         return String::new();
     };
@@ -728,9 +749,9 @@ fn remedy(plan: &Plan, observed: &Observed, wanted: &[Wanted], pod: &str) -> Str
 }
 
 /// Names dledger groups that cannot lose one more member. Kubernetes refuses to evict their pods.
-fn nobody_to_spare(
-    plan: &Plan,
-    groups: &[Group],
+fn groups_at_minimum_quorum(
+    plan: &ReconcilePlan,
+    groups: &[BrokerGroupState],
     is_missing: impl Fn(&str) -> bool,
 ) -> Option<String> {
     if plan.member_step.is_some() {
@@ -742,7 +763,7 @@ fn nobody_to_spare(
         .filter_map(|group| {
             let elected = group.elected.as_ref()?;
             let (there, all) = (elected.active.len(), elected.voters.len());
-            let needed = Elected::quorum(all);
+            let needed = RaftGroupState::quorum(all);
             (all > 1 && there <= needed && there < all).then(|| {
                 format!(
                     "{there} of the {all} members of {} are up and caught up, and {needed} are needed: none may be stopped or drained until another is back",
@@ -755,7 +776,7 @@ fn nobody_to_spare(
 }
 
 /// How many brokers have everything their master has, of all brokers in groups with copies.
-fn in_sync<'a>(groups: impl IntoIterator<Item = &'a Group>) -> Option<String> {
+fn in_sync<'a>(groups: impl IntoIterator<Item = &'a BrokerGroupState>) -> Option<String> {
     let copies: Vec<_> = groups
         .into_iter()
         .filter(|group| group.brokers.len() > 1)
@@ -766,22 +787,26 @@ fn in_sync<'a>(groups: impl IntoIterator<Item = &'a Group>) -> Option<String> {
 }
 
 /// The first few of these names, separated by commas.
-fn first_few(all: Vec<String>) -> Option<String> {
-    let more = if all.len() > NAMED_PODS { ",…" } else { "" };
-    let named = all[..all.len().min(NAMED_PODS)].join(",");
+fn truncated_list(all: Vec<String>) -> Option<String> {
+    let more = if all.len() > MAX_LISTED_PODS {
+        ",…"
+    } else {
+        ""
+    };
+    let named = all[..all.len().min(MAX_LISTED_PODS)].join(",");
     (!all.is_empty()).then(|| format!("{named}{more}"))
 }
 
-fn masters(groups: &[Group]) -> Option<String> {
-    first_few(groups.iter().filter_map(|g| g.master.clone()).collect())
+fn masters(groups: &[BrokerGroupState]) -> Option<String> {
+    truncated_list(groups.iter().filter_map(|g| g.master.clone()).collect())
 }
 
-fn terms(groups: &[Group]) -> Option<String> {
+fn terms(groups: &[BrokerGroupState]) -> Option<String> {
     let elected = groups.iter().filter_map(|g| g.elected.as_ref());
-    first_few(elected.map(|elected| elected.term.to_string()).collect())
+    truncated_list(elected.map(|elected| elected.term.to_string()).collect())
 }
 
-fn group_row(group: &Group) -> BrokerGroupStatus {
+fn group_status(group: &BrokerGroupState) -> BrokerGroupStatus {
     let elected = group.elected.as_ref();
     BrokerGroupStatus {
         name: group.name.clone(),
@@ -795,7 +820,7 @@ fn group_row(group: &Group) -> BrokerGroupStatus {
 }
 
 /// The status without numbers that change with every message. Such a change alone is no reason to write the status.
-pub fn without_figures(status: &RocketClusterStatus) -> RocketClusterStatus {
+pub fn without_statistics(status: &RocketClusterStatus) -> RocketClusterStatus {
     let mut status = status.clone();
     for group in &mut status.broker_groups {
         (group.commit_offset, group.commit_index, group.applied_index) = (None, None, None);
@@ -817,7 +842,7 @@ pub fn without_figures(status: &RocketClusterStatus) -> RocketClusterStatus {
 }
 
 /// A number with at least this many digits is a measurement and not a count.
-const FIGURE_DIGITS: usize = 4;
+const STATISTIC_MIN_DIGITS: usize = 4;
 
 fn without_long_numbers(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
@@ -827,7 +852,7 @@ fn without_long_numbers(text: &str) -> String {
             digits.push(c);
             continue;
         }
-        if digits.len() >= FIGURE_DIGITS {
+        if digits.len() >= STATISTIC_MIN_DIGITS {
             out.push('#');
         } else {
             out.push_str(&digits);
@@ -839,11 +864,11 @@ fn without_long_numbers(text: &str) -> String {
     out
 }
 
-fn broker_row(
-    plan: &Plan,
-    observed: &Observed,
-    wanted: &Wanted,
-    groups: &[Group],
+fn broker_status(
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+    wanted: &DesiredPod,
+    groups: &[BrokerGroupState],
     ready: bool,
 ) -> BrokerStatus {
     let group = groups.iter().find(|group| group.group == wanted.group);
@@ -856,7 +881,7 @@ fn broker_row(
         pod: wanted.pod.clone(),
         role: standing.and_then(|standing| standing.role),
         broker_id: match configured_role(plan.cluster.mode, wanted.ordinal) {
-            Some(Role::Master | Role::Slave) => Some(i64::from(wanted.ordinal)),
+            Some(ReplicaRole::Master | ReplicaRole::Slave) => Some(i64::from(wanted.ordinal)),
             None => report.and_then(|report| report.broker_id),
         },
         lag_bytes: standing.filter(|_| copies).and_then(|s| s.lag_bytes),
@@ -884,7 +909,7 @@ pub fn host_port(ip: &str, port: i32) -> String {
 }
 
 /// Sorts `x-10` behind `x-9`.
-fn natural(name: &str) -> Vec<(bool, u64, String)> {
+fn natural_sort_key(name: &str) -> Vec<(bool, u64, String)> {
     name.split('-')
         .map(|part| match part.parse::<u64>() {
             Ok(number) => (false, number, String::new()),
@@ -904,13 +929,13 @@ fn plural(count: usize, noun: &str) -> String {
 pub(crate) fn list(sentences: &[String]) -> String {
     let mut text = sentences
         .iter()
-        .take(NAMED_PODS)
+        .take(MAX_LISTED_PODS)
         .cloned()
         .collect::<Vec<_>>()
         .join("; ");
-    if sentences.len() > NAMED_PODS {
+    if sentences.len() > MAX_LISTED_PODS {
         // Writing to a String cannot fail.
-        let _ = write!(text, "; and {} more", sentences.len() - NAMED_PODS);
+        let _ = write!(text, "; and {} more", sentences.len() - MAX_LISTED_PODS);
     }
     text
 }

@@ -13,16 +13,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Map, Value, json};
 
 use crate::api::{
-    CleanupPolicy, DeclaredStatus, MessageType, Permission, Retention, RocketConsumerGroup,
-    RocketTopic, RocketUser, RocketUserSpec,
+    CleanupPolicy, MessageType, MetadataResourceStatus, RetentionPolicy, RocketConsumerGroup,
+    RocketTopic, RocketUser, RocketUserSpec, TopicPermission,
 };
 use crate::build::names;
-use crate::status::{READY, RECONCILING, STALLED, Says, condition, list};
+use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition, list};
 
 /// The fields of a topic, consumer group or user in a broker, with upstream's names.
-pub type Settings = Map<String, Value>;
+pub type MetadataFields = Map<String, Value>;
 /// Topics, consumer groups or users of a broker, by name.
-pub type Table = BTreeMap<String, Settings>;
+pub type MetadataTable = BTreeMap<String, MetadataFields>;
 
 const READ_QUEUES: &str = "readQueueNums";
 const WRITE_QUEUES: &str = "writeQueueNums";
@@ -39,13 +39,13 @@ const NEW_TOPIC_QUEUES: i32 = 8;
 
 /// What an object stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum MetadataKind {
     Topic,
     ConsumerGroup,
     User,
 }
 
-impl Kind {
+impl MetadataKind {
     /// For messages.
     pub fn noun(self) -> &'static str {
         match self {
@@ -72,19 +72,19 @@ impl Kind {
     }
 
     /// The fields of a new row that differ from the protocol's defaults.
-    fn of_new(self) -> Settings {
+    fn initial_fields(self) -> MetadataFields {
         match self {
             Self::Topic => {
                 fields(json!({READ_QUEUES: NEW_TOPIC_QUEUES, WRITE_QUEUES: NEW_TOPIC_QUEUES}))
             }
-            Self::ConsumerGroup | Self::User => Settings::new(),
+            Self::ConsumerGroup | Self::User => MetadataFields::new(),
         }
     }
 }
 
 /// An object that stands for a topic or a consumer group.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Declaration {
+pub struct DesiredMetadata {
     /// `metadata.name`.
     pub object: String,
     pub uid: Option<String>,
@@ -93,36 +93,36 @@ pub struct Declaration {
     /// The name in RocketMQ.
     pub name: String,
     /// The fields that the spec has.
-    pub settings: Settings,
-    pub when_deleted: Retention,
+    pub settings: MetadataFields,
+    pub when_deleted: RetentionPolicy,
     /// The Secret of a user. Its password becomes one of the settings.
     pub secret: Option<String>,
     /// Why the brokers cannot get it yet, as a sentence: only the user can help.
     pub problem: Option<String>,
-    pub status: Option<DeclaredStatus>,
+    pub status: Option<MetadataResourceStatus>,
 }
 
 /// A kind of object that stands for something in the brokers.
-pub trait Declared {
-    const KIND: Kind;
+pub trait MetadataResource {
+    const KIND: MetadataKind;
     /// The name of its RocketCluster.
     fn cluster(&self) -> &str;
-    fn declaration(&self) -> Declaration;
+    fn declaration(&self) -> DesiredMetadata;
 }
 
-impl Declared for RocketTopic {
-    const KIND: Kind = Kind::Topic;
+impl MetadataResource for RocketTopic {
+    const KIND: MetadataKind = MetadataKind::Topic;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
     }
 
-    fn declaration(&self) -> Declaration {
+    fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
         let permission = spec.permission.map(|permission| match permission {
-            Permission::ReadWrite => 6,
-            Permission::ReadOnly => 4,
-            Permission::WriteOnly => 2,
+            TopicPermission::ReadWrite => 6,
+            TopicPermission::ReadOnly => 4,
+            TopicPermission::WriteOnly => 2,
         });
         let message_type = spec.message_type.map(|kind| match kind {
             MessageType::Normal => "NORMAL",
@@ -152,14 +152,14 @@ impl Declared for RocketTopic {
     }
 }
 
-impl Declared for RocketConsumerGroup {
-    const KIND: Kind = Kind::ConsumerGroup;
+impl MetadataResource for RocketConsumerGroup {
+    const KIND: MetadataKind = MetadataKind::ConsumerGroup;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
     }
 
-    fn declaration(&self) -> Declaration {
+    fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
         let settings = fields(json!({
             "consumeEnable": spec.enabled,
@@ -181,12 +181,12 @@ impl Declared for RocketConsumerGroup {
 fn declaration(
     meta: &ObjectMeta,
     name: Option<&String>,
-    settings: Settings,
-    when_deleted: Retention,
-    status: Option<&DeclaredStatus>,
-) -> Declaration {
+    settings: MetadataFields,
+    when_deleted: RetentionPolicy,
+    status: Option<&MetadataResourceStatus>,
+) -> DesiredMetadata {
     let object = meta.name.clone().unwrap_or_default();
-    Declaration {
+    DesiredMetadata {
         name: name.unwrap_or(&object).clone(),
         uid: meta.uid.clone(),
         created: meta.creation_timestamp.clone(),
@@ -207,14 +207,14 @@ const USER_STATUS: &str = "userStatus";
 /// The permissions of a user, ordered by their resources.
 const PERMISSIONS: &str = "permissions";
 
-impl Declared for RocketUser {
-    const KIND: Kind = Kind::User;
+impl MetadataResource for RocketUser {
+    const KIND: MetadataKind = MetadataKind::User;
 
     fn cluster(&self) -> &str {
         &self.spec.cluster
     }
 
-    fn declaration(&self) -> Declaration {
+    fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
         let user_type = if spec.super_user { "Super" } else { "Normal" };
         let settings = fields(json!({
@@ -224,13 +224,13 @@ impl Declared for RocketUser {
         }));
         let object = self.metadata.name.as_deref().unwrap_or_default();
         let secret = spec.secret_name.clone();
-        Declaration {
+        DesiredMetadata {
             secret: Some(secret.unwrap_or_else(|| names::user_secret(object))),
             ..declaration(
                 &self.metadata,
                 spec.user.as_ref(),
                 settings,
-                Retention::Delete,
+                RetentionPolicy::Delete,
                 self.status.as_ref(),
             )
         }
@@ -276,9 +276,9 @@ fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
 }
 
 /// The first user of a cluster, whose name and password are in a Secret. No object may have the same name.
-pub fn first_user(secret: &str, name: &str, password: &str) -> Declaration {
+pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
     let settings = json!({PASSWORD: password, USER_TYPE: "Super", USER_STATUS: "enable"});
-    Declaration {
+    DesiredMetadata {
         object: secret.to_owned(),
         uid: None,
         // This makes it the oldest.
@@ -286,14 +286,14 @@ pub fn first_user(secret: &str, name: &str, password: &str) -> Declaration {
         generation: None,
         name: name.to_owned(),
         settings: fields(settings),
-        when_deleted: Retention::Retain,
+        when_deleted: RetentionPolicy::Retain,
         secret: None,
         problem: None,
         status: None,
     }
 }
 
-impl Declaration {
+impl DesiredMetadata {
     /// Whether the operator has applied this very object to the brokers, according to its status.
     pub fn was_applied(&self) -> bool {
         self.status
@@ -308,9 +308,9 @@ impl Declaration {
 }
 
 /// The fields of an object that are not null.
-fn fields(object: Value) -> Settings {
+fn fields(object: Value) -> MetadataFields {
     let Value::Object(mut fields) = object else {
-        return Settings::new();
+        return MetadataFields::new();
     };
     fields.retain(|_, value| !value.is_null());
     fields
@@ -318,21 +318,21 @@ fn fields(object: Value) -> Settings {
 
 /// A broker group, as far as objects are concerned.
 #[derive(Clone, Debug)]
-pub struct BrokerGroup {
+pub struct BrokerGroupMetadata {
     /// The broker name.
     pub name: String,
     /// What its master has under the names of the objects and notes, or why it cannot be read.
-    pub table: Result<Table, String>,
+    pub table: Result<MetadataTable, String>,
     /// For the topics of [`shrinking`]: the number of queues up to the last one that has messages.
     pub in_use: BTreeMap<String, i32>,
     /// It is being removed, so nothing new is created there.
     pub leaves: bool,
-    /// See [`keep_keys`].
+    /// See [`pin_ordered_topics`].
     pub without: BTreeSet<String>,
 }
 
-impl BrokerGroup {
-    pub fn new(name: &str, table: Result<Table, String>) -> Self {
+impl BrokerGroupMetadata {
+    pub fn new(name: &str, table: Result<MetadataTable, String>) -> Self {
         Self {
             name: name.to_owned(),
             table,
@@ -345,7 +345,7 @@ impl BrokerGroup {
 
 /// Ordered topics stay only where they are, because with more queues a key goes to another queue. `rebalanced` are those
 /// that the user wants on all broker groups.
-pub fn keep_keys(brokers: &mut [BrokerGroup], rebalanced: &[String]) {
+pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]) {
     let tables = brokers.iter().filter(|broker| !broker.leaves);
     let rows = tables.flat_map(|broker| broker.table.iter().flatten());
     let ordered: BTreeSet<String> = rows
@@ -360,34 +360,34 @@ pub fn keep_keys(brokers: &mut [BrokerGroup], rebalanced: &[String]) {
     }
 }
 
-fn is_ordered(row: &Settings) -> bool {
+fn is_ordered(row: &MetadataFields) -> bool {
     let kind = row.get(ATTRIBUTES).and_then(|all| all.get(MESSAGE_TYPE));
     row.get("order") == Some(&Value::Bool(true)) || kind.is_some_and(|kind| kind == FIFO)
 }
 
 /// What has to be done.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plan {
+pub struct MetadataPlan {
     /// The names that are deleted when their objects are gone. They have to be noted before anything is changed.
     pub notes: BTreeSet<String>,
-    pub changes: Vec<Change>,
-    pub deletions: Vec<Deletion>,
+    pub changes: Vec<MetadataChange>,
+    pub deletions: Vec<MetadataDeletion>,
 }
 
 /// A row that a broker has to create or change.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Change {
+pub struct MetadataChange {
     /// The broker name.
     pub broker: String,
     pub name: String,
     /// `None` if the broker does not have it.
-    pub before: Option<Settings>,
-    pub after: Settings,
+    pub before: Option<MetadataFields>,
+    pub after: MetadataFields,
 }
 
 /// A topic or consumer group whose object was deleted.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Deletion {
+pub struct MetadataDeletion {
     pub name: String,
     /// The broker names that have it.
     pub brokers: Vec<String>,
@@ -397,30 +397,32 @@ pub struct Deletion {
 
 /// Decides what the brokers have to change. `noted` are the notes of the last plan.
 pub fn plan(
-    kind: Kind,
-    declarations: &[Declaration],
-    brokers: &[BrokerGroup],
+    kind: MetadataKind,
+    declarations: &[DesiredMetadata],
+    brokers: &[BrokerGroupMetadata],
     noted: &BTreeSet<String>,
-) -> Plan {
+) -> MetadataPlan {
     let owners = owners(declarations);
-    let mut plan = Plan::default();
+    let mut plan = MetadataPlan::default();
     for (name, owner) in &owners {
-        if owner.when_deleted == Retention::Delete {
+        if owner.when_deleted == RetentionPolicy::Delete {
             plan.notes.insert((*name).to_owned());
         }
         for broker in brokers {
             let Ok(table) = &broker.table else { continue };
             let before = table.get(*name);
             // Until a group is gone, consumers read from it.
-            let is_left_out = broker.leaves && kind != Kind::User || broker.without.contains(*name);
-            let is_impossible = owner.problem.is_some() || fixed_otherwise(owner, before).is_some();
+            let is_left_out =
+                broker.leaves && kind != MetadataKind::User || broker.without.contains(*name);
+            let is_impossible =
+                owner.problem.is_some() || conflicting_cleanup_policy(owner, before).is_some();
             if before.is_none() && is_left_out || is_impossible {
                 continue;
             }
             let in_use = broker.in_use.get(*name).copied();
-            let after = wanted(kind, owner, before, in_use);
+            let after = desired_fields(kind, owner, before, in_use);
             if before != Some(&after) {
-                plan.changes.push(Change {
+                plan.changes.push(MetadataChange {
                     broker: broker.name.clone(),
                     name: (*name).to_owned(),
                     before: before.cloned(),
@@ -434,11 +436,11 @@ pub fn plan(
         .filter(|name| !owners.contains_key(name.as_str()))
     {
         plan.notes.insert(name.clone());
-        let has = |broker: &&BrokerGroup| {
+        let has = |broker: &&BrokerGroupMetadata| {
             let table = broker.table.as_ref();
             table.is_ok_and(|table| table.contains_key(name))
         };
-        plan.deletions.push(Deletion {
+        plan.deletions.push(MetadataDeletion {
             name: name.clone(),
             brokers: brokers.iter().filter(has).map(|b| b.name.clone()).collect(),
             everywhere: brokers.iter().all(|broker| broker.table.is_ok()),
@@ -448,9 +450,9 @@ pub fn plan(
 }
 
 /// The oldest object of each name. Objects of the same second are ordered by their names.
-fn owners(declarations: &[Declaration]) -> BTreeMap<&str, &Declaration> {
-    let mut owners: BTreeMap<&str, &Declaration> = BTreeMap::new();
-    let age = |d: &Declaration| (d.created.as_ref().map(|time| time.0), d.object.clone());
+fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
+    let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
+    let age = |d: &DesiredMetadata| (d.created.as_ref().map(|time| time.0), d.object.clone());
     for declaration in declarations {
         let owner = owners.entry(&declaration.name).or_insert(declaration);
         if age(declaration) < age(owner) {
@@ -460,14 +462,14 @@ fn owners(declarations: &[Declaration]) -> BTreeMap<&str, &Declaration> {
     owners
 }
 
-fn number(settings: &Settings, field: &str) -> Option<i32> {
+fn number(settings: &MetadataFields, field: &str) -> Option<i32> {
     settings.get(field)?.as_i64()?.try_into().ok()
 }
 
 /// The topics that have more queues to read than their objects ask for. Before these queues are taken away, somebody
 /// has to find out which of them still have messages.
-pub fn shrinking(declarations: &[Declaration], table: &Table) -> Vec<String> {
-    let shrinks = |(name, owner): (&str, &Declaration)| {
+pub fn shrinking(declarations: &[DesiredMetadata], table: &MetadataTable) -> Vec<String> {
+    let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let wanted = number(&owner.settings, READ_QUEUES)?;
         let there = table.get(name)?;
         // Producers still write to them otherwise.
@@ -481,13 +483,13 @@ pub fn shrinking(declarations: &[Declaration], table: &Table) -> Vec<String> {
 }
 
 /// What a broker should have.
-fn wanted(
-    kind: Kind,
-    declaration: &Declaration,
-    before: Option<&Settings>,
+fn desired_fields(
+    kind: MetadataKind,
+    declaration: &DesiredMetadata,
+    before: Option<&MetadataFields>,
     in_use: Option<i32>,
-) -> Settings {
-    let mut after = before.cloned().unwrap_or_else(|| kind.of_new());
+) -> MetadataFields {
+    let mut after = before.cloned().unwrap_or_else(|| kind.initial_fields());
     for (field, value) in &declaration.settings {
         if field != ATTRIBUTES {
             after.insert(field.clone(), value.clone());
@@ -517,8 +519,11 @@ fn wanted(
 }
 
 /// The cleanup policy of a topic that exists with another one than its object asks for.
-fn fixed_otherwise(declaration: &Declaration, before: Option<&Settings>) -> Option<String> {
-    let policy = |settings: &Settings| {
+fn conflicting_cleanup_policy(
+    declaration: &DesiredMetadata,
+    before: Option<&MetadataFields>,
+) -> Option<String> {
+    let policy = |settings: &MetadataFields| {
         let policy = settings.get(ATTRIBUTES)?.get(CLEANUP_POLICY)?;
         policy.as_str().map(str::to_uppercase)
     };
@@ -529,44 +534,48 @@ fn fixed_otherwise(declaration: &Declaration, before: Option<&Settings>) -> Opti
 
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct ChangeFailure {
     /// The broker has answered that it does not make this change. Otherwise the next attempt may work.
     pub refused: bool,
     pub why: String,
 }
 
 /// The changes that were not made, by broker name and name.
-pub type Failures = BTreeMap<(String, String), Failure>;
+pub type ChangeFailures = BTreeMap<(String, String), ChangeFailure>;
 
 /// Why nothing can be done for a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct BlockedReason {
     pub reason: &'static str,
     /// A sentence.
     pub message: String,
 }
 
 /// The status of an object while nothing can be done.
-pub fn held(declaration: &Declaration, held: &Held, now: &Time) -> DeclaredStatus {
-    let ready = Says::new(READY, false, held.reason, &held.message);
-    let goes_on = Says::new(RECONCILING, true, held.reason, &held.message);
+pub fn blocked_status(
+    declaration: &DesiredMetadata,
+    held: &BlockedReason,
+    now: &Time,
+) -> MetadataResourceStatus {
+    let ready = ConditionUpdate::new(READY, false, held.reason, &held.message);
+    let goes_on = ConditionUpdate::new(RECONCILING, true, held.reason, &held.message);
     // The last known number stays, because `was_applied` depends on it.
     let groups = declaration
         .status
         .as_ref()
         .and_then(|status| status.broker_groups.clone());
-    with(declaration, vec![ready, goes_on], groups, now)
+    status_with(declaration, vec![ready, goes_on], groups, now)
 }
 
 /// The status of an object after the changes of a plan were made, other than `failures`.
 pub fn status(
-    kind: Kind,
-    declaration: &Declaration,
-    all: &[Declaration],
-    brokers: &[BrokerGroup],
-    failures: &Failures,
+    kind: MetadataKind,
+    declaration: &DesiredMetadata,
+    all: &[DesiredMetadata],
+    brokers: &[BrokerGroupMetadata],
+    failures: &ChangeFailures,
     now: &Time,
-) -> DeclaredStatus {
+) -> MetadataResourceStatus {
     let (name, noun) = (&declaration.name, kind.noun());
     let owner = owners(all).remove(name.as_str());
     if let Some(owner) = owner.filter(|owner| owner.object != declaration.object) {
@@ -576,24 +585,25 @@ pub fn status(
             kind.resource(),
             owner.object
         );
-        let ready = Says::new(READY, false, "NotTheOldest", &message);
-        let stalled = Says::new(STALLED, true, "NotTheOldest", &message);
-        return with(declaration, vec![ready, stalled], None, now);
+        let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
+        let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
+        return status_with(declaration, vec![ready, stalled], None, now);
     }
     if let Some(problem) = &declaration.problem {
-        let ready = Says::new(READY, false, "SecretNotUsable", problem);
-        let stalled = Says::new(STALLED, true, "SecretNotUsable", problem);
+        let ready = ConditionUpdate::new(READY, false, "SecretNotUsable", problem);
+        let stalled = ConditionUpdate::new(STALLED, true, "SecretNotUsable", problem);
         // The object keeps its right to the password that the brokers have.
         let groups = declaration
             .was_applied()
             .then(|| format!("0/{}", brokers.len()));
-        return with(declaration, vec![ready, stalled], groups, now);
+        return status_with(declaration, vec![ready, stalled], groups, now);
     }
     let (mut refused, mut waits, mut left) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(secret) = &declaration.secret {
         left.push(format!("its password is in the Secret {secret}"));
     }
-    let brokers: Vec<&BrokerGroup> = brokers.iter().filter(|broker| !broker.leaves).collect();
+    let brokers: Vec<&BrokerGroupMetadata> =
+        brokers.iter().filter(|broker| !broker.leaves).collect();
     let mut without = Vec::new();
     for broker in &brokers {
         let own = &broker.name;
@@ -608,7 +618,7 @@ pub fn status(
             without.push(own.clone());
             continue;
         }
-        if let Some(there) = fixed_otherwise(declaration, before) {
+        if let Some(there) = conflicting_cleanup_policy(declaration, before) {
             refused.push(format!("spec.cleanupPolicy: {own} has the topic {name} with {there}, and brokers cannot change it: remove the field, or delete the topic first"));
             continue;
         }
@@ -619,7 +629,7 @@ pub fn status(
             Some(failure) => waits.push(format!("{own} did not answer: {}", failure.why)),
             None => {
                 let in_use = broker.in_use.get(name).copied();
-                let after = wanted(kind, declaration, before, in_use);
+                let after = desired_fields(kind, declaration, before, in_use);
                 let readable = number(&after, READ_QUEUES).unwrap_or(0);
                 let asked = number(&declaration.settings, READ_QUEUES).unwrap_or(readable);
                 if readable > asked {
@@ -644,8 +654,8 @@ pub fn status(
     let says = if !refused.is_empty() {
         let message = list(&refused);
         vec![
-            Says::new(READY, false, "Refused", &message),
-            Says::new(STALLED, true, "Refused", &message),
+            ConditionUpdate::new(READY, false, "Refused", &message),
+            ConditionUpdate::new(STALLED, true, "Refused", &message),
         ]
     } else if !waits.is_empty() {
         let message = format!(
@@ -654,8 +664,8 @@ pub fn status(
             list(&waits)
         );
         vec![
-            Says::new(READY, false, "WaitsForBrokers", &message),
-            Says::new(RECONCILING, true, "WaitsForBrokers", &message),
+            ConditionUpdate::new(READY, false, "WaitsForBrokers", &message),
+            ConditionUpdate::new(RECONCILING, true, "WaitsForBrokers", &message),
         ]
     } else {
         let mut sentences = vec![format!(
@@ -663,21 +673,26 @@ pub fn status(
             brokers.len()
         )];
         sentences.extend(left);
-        vec![Says::new(READY, true, "AsAsked", list(&sentences))]
+        vec![ConditionUpdate::new(
+            READY,
+            true,
+            "AsAsked",
+            list(&sentences),
+        )]
     };
-    with(declaration, says, Some(groups), now)
+    status_with(declaration, says, Some(groups), now)
 }
 
-fn with(
-    declaration: &Declaration,
-    says: Vec<Says>,
+fn status_with(
+    declaration: &DesiredMetadata,
+    says: Vec<ConditionUpdate>,
     broker_groups: Option<String>,
     now: &Time,
-) -> DeclaredStatus {
+) -> MetadataResourceStatus {
     let before = declaration.status.as_ref();
     let before = before.map_or(&[][..], |status| &status.conditions);
     let conditions = says.into_iter();
-    DeclaredStatus {
+    MetadataResourceStatus {
         observed_generation: declaration.generation,
         conditions: conditions
             .map(|say| condition(say, declaration.generation, before, now))

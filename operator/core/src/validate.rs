@@ -14,21 +14,21 @@ use serde_json::Value;
 
 use crate::access;
 use crate::api::{
-    AccessSpec, AntiAffinity, BackupSpec, ConsoleSpec, IngressSpec, MAX_GROUPS, MAX_NAME_LENGTH,
-    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, Mode, NetworkPolicySpec, PodSpec, Properties,
-    ProxySpec, PullPolicy, RestoreSpec, RocketCluster, RocketClusterSpec, ScaleInSpec,
-    SecurityMode, StorageSpec, UpdatesSpec,
+    AccessSpec, AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ConfigProperties,
+    ConsoleIngressSpec, ConsoleSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS,
+    MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides, PullPolicy, RestoreSpec,
+    RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityMode, StorageSpec, UpdatesSpec,
 };
-use crate::asked::Asked;
 use crate::build::security::TLS_VOLUMES;
 use crate::build::{BACKUP, RESTORE, names};
 use crate::keys;
-use crate::security::Security;
-use crate::turn::time_zone;
+use crate::security::SecuritySettings;
+use crate::spec_hash::SpecHash;
+use crate::upgrade_queue::time_zone;
 
 /// The defaults with which the operator (or the laptop runner) was installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Defaults {
+pub struct OperatorDefaults {
     /// Images are `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and `<repository>/rocketctl:<tag>`.
     pub repository: String,
     /// This is also the version of the operator, because all images of a release have the same tag.
@@ -45,7 +45,7 @@ pub struct Defaults {
 /// User and group of the processes; any number except 0 works.
 pub const USER_ID: i64 = 10_001;
 
-impl Default for Defaults {
+impl Default for OperatorDefaults {
     fn default() -> Self {
         Self {
             repository: "rocketcluster".to_owned(),
@@ -66,13 +66,13 @@ pub struct ValidatedCluster {
     /// `None` without an API server; then the objects have no owner.
     pub uid: Option<String>,
     pub generation: Option<i64>,
-    pub mode: Mode,
+    pub mode: ClusterMode,
     /// `brokerClusterName`.
     pub cluster_name: String,
     pub name_server: ValidatedNameServer,
     pub broker: ValidatedBroker,
     pub console: Option<ValidatedConsole>,
-    pub security: Security,
+    pub security: SecuritySettings,
     pub pull_policy: PullPolicy,
     pub paused: bool,
     pub hibernated: bool,
@@ -82,7 +82,7 @@ pub struct ValidatedCluster {
     pub access: Option<AccessSpec>,
     pub operator_namespace: String,
     /// What the user asks for the pods, without defaults.
-    pub asked: Asked,
+    pub asked: SpecHash,
     /// Version of this operator.
     pub operator_version: String,
 }
@@ -94,7 +94,7 @@ pub struct ValidatedNameServer {
     pub config: BTreeMap<String, String>,
     pub storage: StorageSpec,
     pub resources: Option<ResourceRequirements>,
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -105,7 +105,7 @@ pub struct ValidatedBroker {
     /// Groups whose size is still on the way to the requested one. Only [`crate::plan`] sets this.
     pub staged: BTreeMap<i32, i32>,
     /// Groups that take no new messages, with the reason. Only [`crate::plan`] sets this.
-    pub closed: BTreeMap<i32, Closed>,
+    pub closed: BTreeMap<i32, GroupCloseReason>,
     pub scale_in: ScaleInSpec,
     /// Ordered topics that also use new groups.
     pub rebalance_topics: BTreeSet<String>,
@@ -124,7 +124,7 @@ pub struct ValidatedBroker {
     /// They have begun with it, so that no volume may be filled from it any more.
     pub restored: bool,
     pub resources: Option<ResourceRequirements>,
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -135,22 +135,22 @@ pub struct ValidatedConsole {
     /// Everybody has to sign in with a user of the brokers.
     pub sign_in: bool,
     /// The proxy at which they do it instead.
-    pub proxy: Option<ProxySpec>,
-    pub ingress: Option<IngressSpec>,
+    pub proxy: Option<AuthProxySpec>,
+    pub ingress: Option<ConsoleIngressSpec>,
     pub resources: Option<ResourceRequirements>,
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 /// Why a whole group takes no new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Closed {
+pub enum GroupCloseReason {
     /// It is new and does not have all topics and consumer groups yet.
     Joining,
     /// It will be removed.
     Leaving,
 }
 
-impl Closed {
+impl GroupCloseReason {
     /// The value of [`crate::build::ANNOTATION_CLOSED`].
     pub fn as_str(self) -> &'static str {
         match self {
@@ -178,23 +178,23 @@ impl ValidatedBroker {
 
 /// One mistake in a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct FieldError {
     /// `spec.broker.config.brokerName`
     pub path: String,
-    pub sentence: String,
+    pub message: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for FieldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.path, self.sentence)
+        write!(f, "{}: {}", self.path, self.message)
     }
 }
 
 /// All mistakes in a RocketCluster; never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Invalid(pub Vec<Problem>);
+pub struct InvalidSpec(pub Vec<FieldError>);
 
-impl fmt::Display for Invalid {
+impl fmt::Display for InvalidSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, problem) in self.0.iter().enumerate() {
             if at > 0 {
@@ -206,7 +206,7 @@ impl fmt::Display for Invalid {
     }
 }
 
-impl std::error::Error for Invalid {}
+impl std::error::Error for InvalidSpec {}
 
 /// The dledger member that leads if possible.
 const PREFERRED_LEADER: &str = "preferredLeaderId";
@@ -282,8 +282,11 @@ const NAME_SERVER_OWNED: &[(&str, &str)] = &[
 ];
 
 /// Checks a RocketCluster and fills in defaults. All mistakes are reported together.
-pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<ValidatedCluster, Invalid> {
-    let mut problems = Problems::default();
+pub fn validate(
+    cluster: &RocketCluster,
+    defaults: &OperatorDefaults,
+) -> Result<ValidatedCluster, InvalidSpec> {
+    let mut problems = FieldErrors::default();
     let spec = &cluster.spec;
     let mode = spec.mode;
 
@@ -300,13 +303,13 @@ pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<Validate
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
     // A number that was left out is no wish to remove groups.
     let there = match mode {
-        Mode::SingleMaster => None,
+        ClusterMode::SingleMaster => None,
         _ => cluster.status.as_ref().and_then(|status| status.groups),
     };
     let default = mode.default_groups().max(there.unwrap_or(0));
     let groups = spec.broker.groups.unwrap_or(default);
     problems.range("spec.broker.groups", groups, MAX_GROUPS);
-    if mode == Mode::SingleMaster && groups != 1 {
+    if mode == ClusterMode::SingleMaster && groups != 1 {
         problems.add(
             "spec.broker.groups",
             "single-master has one broker group; use mode multi-master for more",
@@ -322,15 +325,17 @@ pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<Validate
         MAX_REPLICAS_PER_GROUP,
     );
     let replicas_fit = match mode {
-        Mode::SingleMaster | Mode::MultiMaster => replicas == 1,
-        Mode::MasterSlaveAsync | Mode::MasterSlaveSync => replicas >= 2,
-        Mode::DLedger => replicas >= 3 && replicas % 2 == 1,
+        ClusterMode::SingleMaster | ClusterMode::MultiMaster => replicas == 1,
+        ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => replicas >= 2,
+        ClusterMode::DLedger => replicas >= 3 && replicas % 2 == 1,
     };
     if !replicas_fit {
         let allowed = match mode {
-            Mode::SingleMaster | Mode::MultiMaster => "one broker in a group",
-            Mode::MasterSlaveAsync | Mode::MasterSlaveSync => "two or more brokers in a group",
-            Mode::DLedger => "an odd number of brokers in a group, 3 or more",
+            ClusterMode::SingleMaster | ClusterMode::MultiMaster => "one broker in a group",
+            ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => {
+                "two or more brokers in a group"
+            }
+            ClusterMode::DLedger => "an odd number of brokers in a group, 3 or more",
         };
         problems.add(
             "spec.broker.replicasPerGroup",
@@ -356,11 +361,11 @@ pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<Validate
         &mut problems,
     );
     for (key, value) in &broker_config {
-        if let Some(problem) = keys::problem(key, value) {
+        if let Some(problem) = keys::value_error(key, value) {
             problems.add(format!("spec.broker.config.{key}"), problem);
         }
     }
-    check_copies(mode, replicas, &broker_config, &mut problems);
+    check_replication_keys(mode, replicas, &broker_config, &mut problems);
     // `build` always writes this key.
     let shutdown_drain_ms = match broker_config.remove("shutdownDrainMs") {
         None => DEFAULT_SHUTDOWN_DRAIN_MS,
@@ -427,7 +432,7 @@ pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<Validate
         }
     }
 
-    let security = Security::of(&name, spec.security.as_ref());
+    let security = SecuritySettings::from_spec(&name, spec.security.as_ref());
     check_security(&name, spec, &security, &mut problems);
 
     problems.into_result()?;
@@ -506,19 +511,19 @@ pub fn validate(cluster: &RocketCluster, defaults: &Defaults) -> Result<Validate
         access: spec.access.clone(),
         operator_namespace: defaults.operator_namespace.clone(),
         hibernated: spec.hibernated,
-        asked: Asked::of(spec),
+        asked: SpecHash::from_spec(spec),
         operator_version: defaults.tag.clone(),
     })
 }
 
 /// Keys about the other brokers of a group must fit the size of the group.
-fn check_copies(
-    mode: Mode,
+fn check_replication_keys(
+    mode: ClusterMode,
     replicas: i32,
     config: &BTreeMap<String, String>,
-    problems: &mut Problems,
+    problems: &mut FieldErrors,
 ) {
-    if mode == Mode::MasterSlaveSync {
+    if mode == ClusterMode::MasterSlaveSync {
         for key in ["inSyncReplicas", "minInSyncReplicas"] {
             let asked = config.get(key).and_then(|text| text.trim().parse().ok());
             if asked.is_some_and(|copies: i64| copies > i64::from(replicas)) {
@@ -530,7 +535,7 @@ fn check_copies(
         }
     }
     if let Some(id) = config.get(PREFERRED_LEADER).filter(|id| !id.is_empty()) {
-        if mode != Mode::DLedger {
+        if mode != ClusterMode::DLedger {
             problems.add(
                 format!("spec.broker.config.{PREFERRED_LEADER}"),
                 format!("has a meaning in mode dledger only, not in {mode}"),
@@ -548,13 +553,13 @@ fn check_copies(
 }
 
 #[derive(Default)]
-struct Problems(Vec<Problem>);
+struct FieldErrors(Vec<FieldError>);
 
-impl Problems {
+impl FieldErrors {
     fn add(&mut self, path: impl Into<String>, sentence: impl Into<String>) {
-        self.0.push(Problem {
+        self.0.push(FieldError {
             path: path.into(),
-            sentence: sentence.into(),
+            message: sentence.into(),
         });
     }
 
@@ -564,16 +569,16 @@ impl Problems {
         }
     }
 
-    fn into_result(self) -> Result<(), Invalid> {
+    fn into_result(self) -> Result<(), InvalidSpec> {
         if self.0.is_empty() {
             Ok(())
         } else {
-            Err(Invalid(self.0))
+            Err(InvalidSpec(self.0))
         }
     }
 }
 
-fn check_name(name: &str, problems: &mut Problems) {
+fn check_name(name: &str, problems: &mut FieldErrors) {
     if name.is_empty() {
         problems.add("metadata.name", "is missing");
         return;
@@ -594,7 +599,7 @@ fn check_name(name: &str, problems: &mut Problems) {
 }
 
 /// Upstream's rule for topic names. It also applies to cluster and broker names, because each has a topic of its own.
-fn check_rocketmq_name(path: &str, name: &str, problems: &mut Problems) {
+fn check_rocketmq_name(path: &str, name: &str, problems: &mut FieldErrors) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-');
     if name.is_empty() || name.len() > 127 || !name.chars().all(allowed) {
         problems.add(
@@ -606,9 +611,9 @@ fn check_rocketmq_name(path: &str, name: &str, problems: &mut Problems) {
 
 fn check_config(
     path: &str,
-    config: &Properties,
+    config: &ConfigProperties,
     owned: &[(&str, &str)],
-    problems: &mut Problems,
+    problems: &mut FieldErrors,
 ) -> BTreeMap<String, String> {
     let mut checked = BTreeMap::new();
     for (key, value) in &config.0 {
@@ -707,7 +712,7 @@ pub fn size_bytes(text: &str) -> Option<u128> {
     Some(thousandths.checked_mul(factor)?.div_ceil(scale))
 }
 
-fn check_storage(path: &str, storage: &StorageSpec, problems: &mut Problems) {
+fn check_storage(path: &str, storage: &StorageSpec, problems: &mut FieldErrors) {
     match size_bytes(&storage.size) {
         None => problems.add(
             format!("{path}.size"),
@@ -719,14 +724,14 @@ fn check_storage(path: &str, storage: &StorageSpec, problems: &mut Problems) {
 }
 
 /// A field that adds a container to the pods takes its name from the user's sidecars.
-fn check_container_name(name: &str, field: &str, pod: &PodSpec, problems: &mut Problems) {
+fn check_container_name(name: &str, field: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
     if pod.sidecars.iter().any(|sidecar| sidecar.name == name) {
         let sentence = format!("with spec.broker.{field}, the name {name} belongs to the operator");
         problems.add("spec.broker.pod.sidecars", sentence);
     }
 }
 
-fn check_restore(restore: &RestoreSpec, pod: &PodSpec, problems: &mut Problems) {
+fn check_restore(restore: &RestoreSpec, pod: &PodOverrides, problems: &mut FieldErrors) {
     check_container_name(RESTORE, "restore", pod, problems);
     if pod.volumes.iter().any(|volume| volume.name == RESTORE) {
         let sentence =
@@ -742,7 +747,7 @@ fn check_restore(restore: &RestoreSpec, pod: &PodSpec, problems: &mut Problems) 
 }
 
 /// Keys of broker.conf that `spec.security.authentication` sets.
-const OF_AUTHENTICATION: [&str; 6] = [
+const AUTHENTICATION_KEYS: [&str; 6] = [
     "authenticationEnabled",
     "authorizationEnabled",
     "initAuthenticationUser",
@@ -751,16 +756,16 @@ const OF_AUTHENTICATION: [&str; 6] = [
     "aclEnable",
 ];
 /// Keys of both files that `spec.security.tls` sets.
-const OF_TLS: [&str; 2] = ["tlsConfigFile", "useTLS"];
+const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
 /// Whoever set these keys before there was `spec.security` may keep them until this field is used.
 fn check_security(
     name: &str,
     spec: &RocketClusterSpec,
-    security: &Security,
-    problems: &mut Problems,
+    security: &SecuritySettings,
+    problems: &mut FieldErrors,
 ) {
-    let mut refuse = |config: &Properties, path: &str, keys: &[&str], owner: &str| {
+    let mut refuse = |config: &ConfigProperties, path: &str, keys: &[&str], owner: &str| {
         let given = |key: &&&str| config.0.keys().any(|given| given.eq_ignore_ascii_case(key));
         for key in keys.iter().filter(given) {
             let sentence = format!("{key} belongs to {owner}; take it out of config");
@@ -770,14 +775,19 @@ fn check_security(
     let (of_brokers, of_name_servers) = (&spec.broker.config, &spec.name_server.config);
     if security.authentication.is_some() {
         let owner = "spec.security.authentication";
-        refuse(of_brokers, "spec.broker.config", &OF_AUTHENTICATION, owner);
+        refuse(
+            of_brokers,
+            "spec.broker.config",
+            &AUTHENTICATION_KEYS,
+            owner,
+        );
     }
     if security.tls.is_none() {
         return;
     }
     let owner = "spec.security.tls";
-    refuse(of_brokers, "spec.broker.config", &OF_TLS, owner);
-    refuse(of_name_servers, "spec.nameServer.config", &OF_TLS, owner);
+    refuse(of_brokers, "spec.broker.config", &TLS_KEYS, owner);
+    refuse(of_name_servers, "spec.nameServer.config", &TLS_KEYS, owner);
     let asked = spec
         .security
         .as_ref()
@@ -806,7 +816,7 @@ fn check_security(
     }
 }
 
-fn check_windows(updates: &UpdatesSpec, problems: &mut Problems) {
+fn check_windows(updates: &UpdatesSpec, problems: &mut FieldErrors) {
     for (at, window) in updates.maintenance_windows.iter().enumerate() {
         let path = format!("spec.updates.maintenanceWindows[{at}]");
         if let Some(zone) = &window.time_zone
@@ -819,7 +829,7 @@ fn check_windows(updates: &UpdatesSpec, problems: &mut Problems) {
     }
 }
 
-fn check_console(console: &ConsoleSpec, problems: &mut Problems) {
+fn check_console(console: &ConsoleSpec, problems: &mut FieldErrors) {
     check_pod("spec.console.pod", &console.pod, problems);
     if console.pod.anti_affinity != AntiAffinity::default() {
         problems.add(
@@ -886,7 +896,11 @@ fn check_console(console: &ConsoleSpec, problems: &mut Problems) {
             "takes the name of an object: lower-case letters, digits, '-' and '.'",
         );
     }
-    for key in ingress.annotations.keys().filter(|key| is_ours(key)) {
+    for key in ingress
+        .annotations
+        .keys()
+        .filter(|key| is_operator_annotation(key))
+    {
         let sentence = format!("{key} belongs to the operator");
         check("annotations", false, &sentence);
     }
@@ -905,7 +919,7 @@ fn is_dns_name(text: &str) -> bool {
     text.len() <= MAX && text.split('.').all(label)
 }
 
-fn with_defaults(pod: &PodSpec, defaults: &Defaults) -> PodSpec {
+fn with_defaults(pod: &PodOverrides, defaults: &OperatorDefaults) -> PodOverrides {
     let mut pod = pod.clone();
     pod.user_id = pod.user_id.or(defaults.user_id);
     if pod.image_pull_secrets.is_empty() {
@@ -917,18 +931,18 @@ fn with_defaults(pod: &PodSpec, defaults: &Defaults) -> PodSpec {
 
 /// Whether a label belongs to the operator.
 fn is_reserved(key: &str) -> bool {
-    key.starts_with("app.kubernetes.io/") || is_ours(key)
+    key.starts_with("app.kubernetes.io/") || is_operator_annotation(key)
 }
 
 /// Whether the operator reads or writes annotations of this name.
-fn is_ours(key: &str) -> bool {
+fn is_operator_annotation(key: &str) -> bool {
     key.split('/')
         .next()
         .is_some_and(|prefix| prefix.ends_with("rocketcluster.io"))
 }
 
 /// Servers read their configuration from such variables, too.
-fn check_env(path: &str, pod: &PodSpec, problems: &mut Problems) {
+fn check_env(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
     for env in &pod.env {
         if env.name.starts_with("ROCKETMQ_") || env.name == "POD_NAME" || env.name == "NAMESRV_ADDR"
         {
@@ -937,7 +951,7 @@ fn check_env(path: &str, pod: &PodSpec, problems: &mut Problems) {
     }
 }
 
-fn check_pod(path: &str, pod: &PodSpec, problems: &mut Problems) {
+fn check_pod(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
     if pod.affinity.is_some() && pod.anti_affinity != AntiAffinity::default() {
         problems.add(path, "affinity replaces antiAffinity: set only one of them");
     }
@@ -955,7 +969,11 @@ fn check_pod(path: &str, pod: &PodSpec, problems: &mut Problems) {
             format!("{key} belongs to the operator, whose Services select pods by it"),
         );
     }
-    for key in pod.annotations.keys().filter(|key| is_ours(key)) {
+    for key in pod
+        .annotations
+        .keys()
+        .filter(|key| is_operator_annotation(key))
+    {
         problems.add(
             format!("{path}.annotations"),
             format!("{key} belongs to the operator"),

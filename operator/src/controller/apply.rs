@@ -18,48 +18,48 @@ use kube::core::Status;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::build::Objects;
-use operator_core::plan::Restart;
+use operator_core::build::ClusterObjects;
+use operator_core::plan::PodRestart;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::dereference::{Children, Seen};
 use super::reference;
-use crate::context::{Context, FIELD_MANAGER, ObjectKey};
-use crate::error::{During, Error, is_conflict, is_invalid, is_not_found};
+use super::snapshot::{ClusterSnapshot, OwnedObjects};
+use crate::context::{FIELD_MANAGER, ObjectKey, ReconcileContext};
+use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
 /// Applies all objects but the console's, and returns the names of the StatefulSets that changed. StatefulSets come last, because their
 /// pods need the service account, the configuration and the Services.
 pub(super) async fn apply(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &Objects,
-    seen: &Seen,
+    objects: &ClusterObjects,
+    seen: &ClusterSnapshot,
 ) -> Result<BTreeSet<String>, Error> {
     futures::try_join!(
-        each(
+        apply_all(
             context,
             cluster,
             &objects.service_accounts,
             &seen.service_accounts,
         ),
-        each(context, cluster, &objects.config_maps, &seen.config_maps),
-        each(context, cluster, &objects.services, &seen.services),
-        each(
+        apply_all(context, cluster, &objects.config_maps, &seen.config_maps),
+        apply_all(context, cluster, &objects.services, &seen.services),
+        apply_all(
             context,
             cluster,
             &objects.pod_disruption_budgets,
             &seen.pod_disruption_budgets,
         ),
-        each(
+        apply_all(
             context,
             cluster,
             &objects.network_policies,
             &seen.network_policies,
         ),
     )?;
-    each(
+    apply_all(
         context,
         cluster,
         &objects.stateful_sets,
@@ -70,46 +70,46 @@ pub(super) async fn apply(
 
 /// Applies the Deployment and the Ingress of the console.
 pub(super) async fn console(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &Objects,
-    seen: &Seen,
+    objects: &ClusterObjects,
+    seen: &ClusterSnapshot,
 ) -> Result<(), Error> {
-    each(context, cluster, &objects.deployments, &seen.deployments).await?;
-    each(context, cluster, &objects.ingresses, &seen.ingresses).await?;
+    apply_all(context, cluster, &objects.deployments, &seen.deployments).await?;
+    apply_all(context, cluster, &objects.ingresses, &seen.ingresses).await?;
     Ok(())
 }
 
 /// Objects of one kind that are applied at the same time.
-const AT_ONCE: usize = 8;
+const APPLY_CONCURRENCY: usize = 8;
 
 /// Applies all objects of one kind, and returns the names of those that have changed.
-async fn each<K>(
-    context: &Context,
+async fn apply_all<K>(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     objects: &[K],
-    children: &Children,
+    children: &OwnedObjects,
 ) -> Result<BTreeSet<String>, Error>
 where
-    K: Kind,
+    K: ManagedResource,
 {
     let each = objects.iter();
     let applied: Vec<_> = each
-        .map(|object| one(context, cluster, object, children))
+        .map(|object| apply_one(context, cluster, object, children))
         .collect();
-    let changed = stream::iter(applied).buffer_unordered(AT_ONCE);
+    let changed = stream::iter(applied).buffer_unordered(APPLY_CONCURRENCY);
     changed.try_filter_map(future::ok).try_collect().await
 }
 
 /// Applies an object, unless it is as it was applied last. Returns its name if it has changed.
-async fn one<K>(
-    context: &Context,
+async fn apply_one<K>(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     object: &K,
-    children: &Children,
+    children: &OwnedObjects,
 ) -> Result<Option<String>, Error>
 where
-    K: Kind,
+    K: ManagedResource,
 {
     let (api, name) = (api::<K>(context, cluster), object.name_any());
     let text = object.text();
@@ -118,7 +118,7 @@ where
     let live_version = live.and_then(version);
     if context
         .applied
-        .still_holds(&key, &text, live_version.as_deref())
+        .is_current(&key, &text, live_version.as_deref())
     {
         return Ok(None);
     }
@@ -143,7 +143,7 @@ where
     }
     .during(|| format!("apply {} {name}", K::NAME))?;
     // Valid entries that somebody added to our lists are removed, too.
-    if let Some(patch) = object.without_strays(&applied) {
+    if let Some(patch) = object.foreign_fields_patch(&applied) {
         applied = api
             .patch(&name, &PatchParams::default(), &Patch::Merge(&patch))
             .await
@@ -159,7 +159,7 @@ where
             "applied"
         );
     }
-    context.applied.remember(key, &text, now);
+    context.applied.insert(key, &text, now);
     Ok(is_new.then_some(name))
 }
 
@@ -179,7 +179,7 @@ fn version(meta: &ObjectMeta) -> Option<String> {
 }
 
 /// Refuses to change an object of this name that belongs to another owner. A forced apply would take it over.
-async fn refuse_foreign<K: Kind>(
+async fn refuse_foreign<K: ManagedResource>(
     api: &Api<K>,
     cluster: &RocketCluster,
     name: &str,
@@ -205,15 +205,15 @@ async fn refuse_foreign<K: Kind>(
 /// Evicts or deletes a pod, if it is still the one that the plan was based on. Its StatefulSet creates it again. Returns the reason when Kubernetes
 /// refuses the eviction for now.
 pub(super) async fn restart(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    restart: &Restart,
+    restart: &PodRestart,
 ) -> Result<Option<String>, Error> {
-    match remove_pod(context, cluster, restart, Attempt::Real).await? {
-        Removal::Done => {}
+    match remove_pod(context, cluster, restart, RemovalMode::Real).await? {
+        RemovalOutcome::Done => {}
         // The next reconcile looks at it again.
-        Removal::Replaced => return Ok(None),
-        Removal::Refused(reason) => return Ok(Some(reason)),
+        RemovalOutcome::Replaced => return Ok(None),
+        RemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
     tracing::info!(
         namespace = cluster.namespace(),
@@ -221,10 +221,10 @@ pub(super) async fn restart(
         why = restart.why,
         "restarting"
     );
-    context.metrics.restarted();
+    context.metrics.record_restart();
     let note = format!("restarting {}: {}", restart.pod, restart.why);
     context
-        .tell(
+        .record_event(
             &reference(cluster),
             EventType::Normal,
             "RestartingPod",
@@ -236,13 +236,13 @@ pub(super) async fn restart(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Attempt {
+pub(super) enum RemovalMode {
     /// Kubernetes only says what it would do.
     Dry,
     Real,
 }
 
-pub(super) enum Removal {
+pub(super) enum RemovalOutcome {
     Done,
     /// The pod was deleted or replaced meanwhile.
     Replaced,
@@ -252,14 +252,14 @@ pub(super) enum Removal {
 
 /// Evicts or deletes exactly this pod.
 pub(super) async fn remove_pod(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    restart: &Restart,
-    attempt: Attempt,
-) -> Result<Removal, Error> {
+    restart: &PodRestart,
+    attempt: RemovalMode,
+) -> Result<RemovalOutcome, Error> {
     let api: Api<Pod> = api::<Pod>(context, cluster);
     let only_this = DeleteParams {
-        dry_run: attempt == Attempt::Dry,
+        dry_run: attempt == RemovalMode::Dry,
         preconditions: Some(Preconditions {
             uid: Some(restart.uid.clone()),
             resource_version: None,
@@ -282,10 +282,10 @@ pub(super) async fn remove_pod(
         api.delete(&restart.pod, &only_this).await.map(drop)
     };
     match removed {
-        Ok(()) => Ok(Removal::Done),
-        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(Removal::Replaced),
+        Ok(()) => Ok(RemovalOutcome::Done),
+        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(RemovalOutcome::Replaced),
         Err(error) => match eviction_refused(&error) {
-            Some(reason) => Ok(Removal::Refused(format!(
+            Some(reason) => Ok(RemovalOutcome::Refused(format!(
                 "{} is not restarted yet: {reason}",
                 restart.pod
             ))),
@@ -315,38 +315,38 @@ fn eviction_refused(error: &kube::Error) -> Option<String> {
 
 /// Deletes objects of this cluster that are not in the plan. Volume claims are left out: only their retention policy
 /// deletes volumes.
-pub(super) async fn sweep(
-    context: &Context,
+pub(super) async fn prune(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    objects: &Objects,
-    seen: &Seen,
+    objects: &ClusterObjects,
+    seen: &ClusterSnapshot,
 ) -> Result<(), Error> {
-    remove_others(
+    prune_kind(
         context,
         cluster,
         &objects.stateful_sets,
         &seen.stateful_sets,
     )
     .await?;
-    remove_others(
+    prune_kind(
         context,
         cluster,
         &objects.pod_disruption_budgets,
         &seen.pod_disruption_budgets,
     )
     .await?;
-    remove_others(
+    prune_kind(
         context,
         cluster,
         &objects.network_policies,
         &seen.network_policies,
     )
     .await?;
-    remove_others(context, cluster, &objects.ingresses, &seen.ingresses).await?;
-    remove_others(context, cluster, &objects.deployments, &seen.deployments).await?;
-    remove_others(context, cluster, &objects.services, &seen.services).await?;
-    remove_others(context, cluster, &objects.config_maps, &seen.config_maps).await?;
-    remove_others(
+    prune_kind(context, cluster, &objects.ingresses, &seen.ingresses).await?;
+    prune_kind(context, cluster, &objects.deployments, &seen.deployments).await?;
+    prune_kind(context, cluster, &objects.services, &seen.services).await?;
+    prune_kind(context, cluster, &objects.config_maps, &seen.config_maps).await?;
+    prune_kind(
         context,
         cluster,
         &objects.service_accounts,
@@ -355,11 +355,11 @@ pub(super) async fn sweep(
     .await
 }
 
-async fn remove_others<K: Kind>(
-    context: &Context,
+async fn prune_kind<K: ManagedResource>(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     wanted: &[K],
-    children: &Children,
+    children: &OwnedObjects,
 ) -> Result<(), Error> {
     let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
     for (name, meta) in children {
@@ -383,12 +383,12 @@ async fn remove_others<K: Kind>(
                     name,
                     "deleted: it is no longer wanted"
                 );
-                context.metrics.swept();
-                context.applied.forget(&key::<K>(cluster, name));
+                context.metrics.record_prune();
+                context.applied.invalidate(&key::<K>(cluster, name));
                 let note = format!("deleted {} {name}: it is no longer wanted", K::NAME);
                 let about = reference(cluster);
                 context
-                    .tell(&about, EventType::Normal, "Removed", "Reconcile", &note)
+                    .record_event(&about, EventType::Normal, "Removed", "Reconcile", &note)
                     .await;
             }
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
@@ -399,7 +399,7 @@ async fn remove_others<K: Kind>(
 }
 
 /// A kind of object that the operator creates.
-trait Kind:
+trait ManagedResource:
     Resource<DynamicType = (), Scope = NamespaceResourceScope>
     + Serialize
     + DeserializeOwned
@@ -416,21 +416,21 @@ trait Kind:
 
     /// Server-side apply keeps entries that somebody else added to a list or map, even if they are harmful. This is a
     /// merge patch that removes them, if there are any.
-    fn without_strays(&self, _live: &Self) -> Option<Value> {
+    fn foreign_fields_patch(&self, _live: &Self) -> Option<Value> {
         None
     }
 }
 
-impl Kind for ServiceAccount {
+impl ManagedResource for ServiceAccount {
     const NAME: &'static str = "ServiceAccount";
 }
-impl Kind for ConfigMap {
+impl ManagedResource for ConfigMap {
     const NAME: &'static str = "ConfigMap";
 }
-impl Kind for Service {
+impl ManagedResource for Service {
     const NAME: &'static str = "Service";
 
-    fn without_strays(&self, live: &Self) -> Option<Value> {
+    fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
         let (ours, live) = (self.spec.as_ref()?, live.spec.as_ref()?);
         let keys = |spec: &ServiceSpec| -> BTreeSet<(i32, Option<String>)> {
             let ports = spec.ports.iter().flatten();
@@ -449,16 +449,16 @@ impl Kind for Service {
             .then(|| json!({"spec": {"ports": ours.ports, "selector": stray_labels}}))
     }
 }
-impl Kind for PodDisruptionBudget {
+impl ManagedResource for PodDisruptionBudget {
     const NAME: &'static str = "PodDisruptionBudget";
 }
-impl Kind for NetworkPolicy {
+impl ManagedResource for NetworkPolicy {
     const NAME: &'static str = "NetworkPolicy";
 }
-impl Kind for Ingress {
+impl ManagedResource for Ingress {
     const NAME: &'static str = "Ingress";
 }
-impl Kind for StatefulSet {
+impl ManagedResource for StatefulSet {
     const NAME: &'static str = "StatefulSet";
 
     fn text(&self) -> String {
@@ -471,22 +471,22 @@ impl Kind for StatefulSet {
         serde_json::to_string(&set).unwrap_or_default()
     }
 
-    fn without_strays(&self, live: &Self) -> Option<Value> {
+    fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
         let template = &live.spec.as_ref()?.template;
-        template_without_strays(&self.spec.as_ref()?.template, template, &live.metadata)
+        template_foreign_fields_patch(&self.spec.as_ref()?.template, template, &live.metadata)
     }
 }
-impl Kind for Deployment {
+impl ManagedResource for Deployment {
     const NAME: &'static str = "Deployment";
 
-    fn without_strays(&self, live: &Self) -> Option<Value> {
+    fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
         let template = &live.spec.as_ref()?.template;
-        template_without_strays(&self.spec.as_ref()?.template, template, &live.metadata)
+        template_foreign_fields_patch(&self.spec.as_ref()?.template, template, &live.metadata)
     }
 }
 
 /// Without this, fields that somebody else added to a pod template would be rolled out with ours.
-fn template_without_strays(
+fn template_foreign_fields_patch(
     wanted: &PodTemplateSpec,
     live: &PodTemplateSpec,
     meta: &ObjectMeta,
@@ -501,7 +501,7 @@ fn template_without_strays(
             })
     };
     let ours: Vec<Value> = owned(false).collect();
-    if !owned(true).any(|theirs| has_strays(&theirs, &ours.iter().collect::<Vec<_>>())) {
+    if !owned(true).any(|theirs| has_foreign_fields(&theirs, &ours.iter().collect::<Vec<_>>())) {
         return None;
     }
     let mut wanted = serde_json::to_value(wanted).ok()?;
@@ -512,7 +512,7 @@ fn template_without_strays(
     }
     Some(json!({
         "metadata": {"resourceVersion": meta.resource_version},
-        "spec": {"template": replacement(&template, &wanted)},
+        "spec": {"template": merge_patch(&template, &wanted)},
     }))
 }
 
@@ -520,7 +520,7 @@ fn template_without_strays(
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// Whether the field tree `theirs` (from `managedFields`) has a field that is in none of `ours`.
-fn has_strays(theirs: &Value, ours: &[&Value]) -> bool {
+fn has_foreign_fields(theirs: &Value, ours: &[&Value]) -> bool {
     let Some(fields) = theirs.as_object() else {
         return false;
     };
@@ -534,13 +534,13 @@ fn has_strays(theirs: &Value, ours: &[&Value]) -> bool {
             // "." stands for the list item or map itself, which is there as long as one of its fields is.
             name != "." && ours.is_empty()
         } else {
-            has_strays(inner, &ours)
+            has_foreign_fields(inner, &ours)
         }
     })
 }
 
 /// The JSON merge patch (RFC 7396) that makes `wanted` of `live`.
-fn replacement(live: &Value, wanted: &Value) -> Value {
+fn merge_patch(live: &Value, wanted: &Value) -> Value {
     let (Some(live), Some(wanted)) = (live.as_object(), wanted.as_object()) else {
         return wanted.clone();
     };
@@ -549,14 +549,14 @@ fn replacement(live: &Value, wanted: &Value) -> Value {
     let there = wanted.iter().map(|(field, value)| {
         let value = live
             .get(field)
-            .map_or_else(|| value.clone(), |old| replacement(old, value));
+            .map_or_else(|| value.clone(), |old| merge_patch(old, value));
         (field.clone(), value)
     });
     gone.chain(there).collect()
 }
 
 fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
 ) -> Api<K> {
     Api::namespaced(
@@ -565,7 +565,7 @@ fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
     )
 }
 
-fn key<K: Kind>(cluster: &RocketCluster, name: &str) -> ObjectKey {
+fn key<K: ManagedResource>(cluster: &RocketCluster, name: &str) -> ObjectKey {
     (
         cluster.namespace().unwrap_or_default(),
         K::NAME,

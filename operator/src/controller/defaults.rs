@@ -12,20 +12,24 @@ use operator_core::api::RocketCluster;
 use operator_core::validate::ValidatedCluster;
 use serde_json::json;
 
-use super::Guarded;
-use crate::context::Context;
+use super::GuardedCluster;
+use crate::context::ReconcileContext;
 
 /// The field manager for defaults. Its name differs from that for the status, so that the two can be distinguished.
 const MANAGER: &str = "rocketcluster-defaults";
 
 /// Writes the missing default. Only autoscalers need it, so a failure does not stop the reconcile; the next one tries
 /// again.
-pub(super) async fn fill(context: &Context, cluster: &RocketCluster, validated: &ValidatedCluster) {
+pub(super) async fn fill(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    validated: &ValidatedCluster,
+) {
     if cluster.spec.paused {
         return;
     }
     let name = cluster.name_any();
-    let api: Api<Guarded> = Api::namespaced(context.client.clone(), &validated.namespace);
+    let api: Api<GuardedCluster> = Api::namespaced(context.client.clone(), &validated.namespace);
     let params = PatchParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PatchParams::default()
@@ -39,13 +43,13 @@ pub(super) async fn fill(context: &Context, cluster: &RocketCluster, validated: 
             "spec": {"broker": {"groups": validated.broker.groups}},
         });
         api.patch(&name, &params, &Patch::Merge(patch)).await
-    } else if cluster.managed_fields().iter().any(is_ours) {
+    } else if cluster.managed_fields().iter().any(is_defaults_manager) {
         api.get(&name).await
     } else {
         return;
     };
     let written = match owned {
-        Ok(cluster) => match without_ours(cluster.managed_fields()) {
+        Ok(cluster) => match without_defaults_manager(cluster.managed_fields()) {
             Some(others) => {
                 let mut metadata = only_this(cluster.resource_version());
                 metadata["managedFields"] = json!(others);
@@ -63,12 +67,15 @@ pub(super) async fn fill(context: &Context, cluster: &RocketCluster, validated: 
 }
 
 /// Whether this is the note of the API server that the manager for defaults has set a field.
-pub(super) fn is_ours(entry: &ManagedFieldsEntry) -> bool {
+pub(super) fn is_defaults_manager(entry: &ManagedFieldsEntry) -> bool {
     entry.manager.as_deref() == Some(MANAGER)
 }
 
 /// The owners of fields without the manager for defaults; `None` if it is not among them.
-fn without_ours(fields: &[ManagedFieldsEntry]) -> Option<Vec<&ManagedFieldsEntry>> {
-    let others: Vec<_> = fields.iter().filter(|entry| !is_ours(entry)).collect();
+fn without_defaults_manager(fields: &[ManagedFieldsEntry]) -> Option<Vec<&ManagedFieldsEntry>> {
+    let others: Vec<_> = fields
+        .iter()
+        .filter(|entry| !is_defaults_manager(entry))
+        .collect();
     (others.len() < fields.len() && !others.is_empty()).then_some(others)
 }

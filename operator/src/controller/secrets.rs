@@ -13,57 +13,64 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, labels, names};
-use operator_core::plan::Observed;
-use operator_core::security::{self, Data, Signs};
+use operator_core::plan::ObservedCluster;
+use operator_core::security::{self, PasswordRotation, SecretData};
 use operator_core::validate::ValidatedCluster;
 use remoting::signature::{self, Credentials};
-use remoting::tls::{self, Pem};
-use remoting::{ClientConfig, RemotingClient, Tls};
+use remoting::tls::{self, PemBundle};
+use remoting::{ClientConfig, RemotingClient, TlsContext};
 use serde_json::json;
 
 use super::status::now;
-use crate::context::{Context, FIELD_MANAGER};
-use crate::error::{During, Error, is_conflict};
-use crate::inspect::{self, Inspect};
+use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::error::{Error, KubeResultExt, is_conflict};
+use crate::inspect::{self, ClusterAdmin};
 
 /// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no log.
 #[derive(Clone, PartialEq, Eq)]
-struct Identity {
+struct ClientIdentity {
     /// Name and password of a user.
     user: Option<(String, String)>,
-    tls: Option<Pem>,
+    tls: Option<PemBundle>,
 }
 
 /// Limit of remembered clients. When it is reached, all are forgotten and made once more.
-const MAX_REMEMBERED: usize = 10_000;
+const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// The clients for clusters with users or TLS, by namespace and name.
 #[derive(Default)]
-pub(crate) struct Clients(Mutex<HashMap<(String, String), (Identity, RemotingClient)>>);
+pub(crate) struct ClientCache(Mutex<HashMap<(String, String), (ClientIdentity, RemotingClient)>>);
 
-impl Clients {
-    fn last(&self, namespace: &str, name: &str) -> Option<(Identity, RemotingClient)> {
+impl ClientCache {
+    fn get(&self, namespace: &str, name: &str) -> Option<(ClientIdentity, RemotingClient)> {
         let clients = self.0.lock().ok()?;
         let key = (namespace.to_owned(), name.to_owned());
         clients.get(&key).cloned()
     }
 
     /// The client that was used last for a cluster.
-    pub(super) fn of(&self, namespace: &str, name: &str) -> Option<RemotingClient> {
-        self.last(namespace, name).map(|(_, client)| client)
+    pub(super) fn client(&self, namespace: &str, name: &str) -> Option<RemotingClient> {
+        self.get(namespace, name).map(|(_, client)| client)
     }
 
     /// The secret that the operator shares with the pods of a cluster with users.
-    pub(super) fn secret(&self, namespace: &str, name: &str) -> Option<signature::Secret> {
-        let (identity, _) = self.last(namespace, name)?;
-        identity.user.map(|(_, own)| signature::Secret::new(&own))
+    pub(super) fn secret(&self, namespace: &str, name: &str) -> Option<signature::SigningKey> {
+        let (identity, _) = self.get(namespace, name)?;
+        identity
+            .user
+            .map(|(_, own)| signature::SigningKey::new(&own))
     }
 
-    fn keep(&self, namespace: &str, name: &str, client: Option<(Identity, RemotingClient)>) {
+    fn insert(
+        &self,
+        namespace: &str,
+        name: &str,
+        client: Option<(ClientIdentity, RemotingClient)>,
+    ) {
         let Ok(mut clients) = self.0.lock() else {
             return;
         };
-        if clients.len() >= MAX_REMEMBERED {
+        if clients.len() >= MAX_CACHE_ENTRIES {
             clients.clear();
         }
         let key = (namespace.to_owned(), name.to_owned());
@@ -75,40 +82,40 @@ impl Clients {
 }
 
 /// The way to the servers of a cluster. Makes the Secrets that are missing, and renews certificates.
-pub(super) async fn servers(
-    context: &Context,
+pub(super) async fn cluster_admin(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     validated: &ValidatedCluster,
-    observed: &Observed,
-) -> Result<Arc<dyn Inspect>, Error> {
+    observed: &ObservedCluster,
+) -> Result<Arc<dyn ClusterAdmin>, Error> {
     let (namespace, name) = (&validated.namespace, &validated.name);
-    let secrets = Secrets {
+    let secrets = SecretReconciler {
         context,
         cluster,
         validated,
         api: Api::namespaced(context.client.clone(), namespace),
     };
     let Some(identity) = secrets.identity(observed).await? else {
-        context.clients.keep(namespace, name, None);
-        return Ok(Arc::clone(&context.inspect));
+        context.clients.insert(namespace, name, None);
+        return Ok(Arc::clone(&context.admin));
     };
-    let last = context.clients.last(namespace, name);
+    let last = context.clients.get(namespace, name);
     let client = match last.filter(|(before, _)| *before == identity) {
         Some((_, client)) => client,
         None => {
             let client = connect(&identity).map_err(|error| {
-                let tls = security::now(validated, observed).tls;
+                let tls = security::effective_settings(validated, observed).tls;
                 unusable(&tls.map(|tls| tls.secret).unwrap_or_default(), &error)
             })?;
             let kept = Some((identity, client.clone()));
-            context.clients.keep(namespace, name, kept);
+            context.clients.insert(namespace, name, kept);
             client
         }
     };
-    Ok(context.inspect.through(&client))
+    Ok(context.admin.with_client(&client))
 }
 
-fn connect(identity: &Identity) -> Result<RemotingClient, tls::Error> {
+fn connect(identity: &ClientIdentity) -> Result<RemotingClient, tls::TlsSetupError> {
     let credentials = identity.user.clone().map(|(access_key, secret_key)| {
         Arc::new(Credentials {
             access_key,
@@ -117,7 +124,11 @@ fn connect(identity: &Identity) -> Result<RemotingClient, tls::Error> {
         })
     });
     Ok(RemotingClient::new(ClientConfig {
-        tls: identity.tls.as_ref().map(Tls::of_pem).transpose()?,
+        tls: identity
+            .tls
+            .as_ref()
+            .map(TlsContext::from_pem)
+            .transpose()?,
         credentials,
         ..inspect::client_config()
     }))
@@ -130,18 +141,18 @@ pub(super) fn unusable(name: &str, problem: &dyn std::fmt::Display) -> Error {
     }
 }
 
-struct Secrets<'a> {
-    context: &'a Context,
+struct SecretReconciler<'a> {
+    context: &'a ReconcileContext,
     cluster: &'a RocketCluster,
     validated: &'a ValidatedCluster,
     api: Api<Secret>,
 }
 
-impl Secrets<'_> {
+impl SecretReconciler<'_> {
     /// `None`: the cluster has neither users nor TLS, or it is paused and has no Secrets yet.
-    async fn identity(&self, observed: &Observed) -> Result<Option<Identity>, Error> {
-        let now = security::now(self.validated, observed);
-        if now.is_off() {
+    async fn identity(&self, observed: &ObservedCluster) -> Result<Option<ClientIdentity>, Error> {
+        let now = security::effective_settings(self.validated, observed);
+        if now.is_disabled() {
             return Ok(None);
         }
         let user = match now.authentication {
@@ -161,25 +172,29 @@ impl Secrets<'_> {
                 {
                     pem.trust = pem.trust.zip(extra.trust).map(|(a, b)| format!("{a}\n{b}"));
                 }
-                Some(Pem {
+                Some(PemBundle {
                     trust: pem.trust.filter(|_| tls.checks),
                     ..pem
                 })
             }
             None => None,
         };
-        Ok(Some(Identity { user, tls }))
+        Ok(Some(ClientIdentity { user, tls }))
     }
 
     /// The content of a TLS Secret. It is verified before the first server gets its certificate.
-    async fn pem(&self, secret: &str, observed: &Observed) -> Result<Option<Pem>, Error> {
+    async fn pem(
+        &self,
+        secret: &str,
+        observed: &ObservedCluster,
+    ) -> Result<Option<PemBundle>, Error> {
         let Some(mut data) = self.certificate(secret).await? else {
             return Ok(None);
         };
-        let pem = Pem {
+        let pem = PemBundle {
             certificate: data.remove(security::CERTIFICATE).unwrap_or_default(),
             key: data.remove(security::PRIVATE_KEY).unwrap_or_default(),
-            trust: data.remove(security::AUTHORITY),
+            trust: data.remove(security::CA_CERTIFICATE),
         };
         let is_in_use = observed
             .pods
@@ -194,7 +209,7 @@ impl Secrets<'_> {
     }
 
     /// The user of brokers, console and operator. While it changes, the brokers know both.
-    async fn users(&self, signs: Signs) -> Result<Option<(String, String)>, Error> {
+    async fn users(&self, signs: PasswordRotation) -> Result<Option<(String, String)>, Error> {
         let of_admin = names::admin_secret(&self.validated.name);
         let make = || Ok(security::user(security::ADMIN, random()?));
         let Some(admin) = self.ensure(&of_admin, BASIC, make).await? else {
@@ -202,9 +217,9 @@ impl Secrets<'_> {
         };
         check_user(&of_admin, &admin)?;
         if let Some(other) = signs.knows {
-            self.of_brokers(other, &admin).await?;
+            self.ensure_broker_secret(other, &admin).await?;
         }
-        let own = self.of_brokers(signs.with, &admin).await?;
+        let own = self.ensure_broker_secret(signs.with, &admin).await?;
         Ok(own.map(|own| {
             let text = |key: &str| own.get(key).cloned().unwrap_or_default();
             (text(security::USERNAME), text(security::PASSWORD))
@@ -212,39 +227,40 @@ impl Secrets<'_> {
     }
 
     /// The brokers' Secret with this number, which also has the first user.
-    async fn of_brokers(&self, number: i32, admin: &Data) -> Result<Option<Data>, Error> {
+    async fn ensure_broker_secret(
+        &self,
+        number: i32,
+        admin: &SecretData,
+    ) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
         let (name, user) = (
             names::internal_secret(cluster, number),
-            security::internal(number),
+            security::internal_username(number),
         );
         // Running brokers know only the password with which they started. If the Secret was deleted, it gets the same
         // one again.
-        let last = self
-            .context
-            .clients
-            .last(&self.validated.namespace, cluster);
+        let last = self.context.clients.get(&self.validated.namespace, cluster);
         let last = last.and_then(|(identity, _)| identity.user);
         let make = || match last.filter(|(name, _)| *name == user) {
-            Some((name, password)) => Ok(Data::from([
+            Some((name, password)) => Ok(SecretData::from([
                 (security::USERNAME.to_owned(), name),
                 (security::PASSWORD.to_owned(), password),
             ])),
             None => Ok(security::user(&user, random()?)),
         };
-        let make = || make().map(|own| security::of_brokers(&own, admin));
+        let make = || make().map(|own| security::broker_secret_data(&own, admin));
         let Some(own) = self.ensure(&name, OPAQUE, make).await? else {
             return Ok(None);
         };
         check_user(&name, &own)?;
-        let wanted = security::of_brokers(&own, admin);
+        let wanted = security::broker_secret_data(&own, admin);
         if wanted != own && !self.validated.paused {
             self.change(&name, &wanted).await?;
         }
         Ok(Some(own))
     }
 
-    async fn certificate(&self, name: &str) -> Result<Option<Data>, Error> {
+    async fn certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         if name != names::tls_secret(&self.validated.name) {
             let data = read(&self.api, name).await?.ok_or_else(|| {
                 unusable(
@@ -259,12 +275,13 @@ impl Secrets<'_> {
         }
         let seconds = now().0.as_second();
         let failed = |error: rcgen::Error| unusable(name, &error);
-        let of_authority = names::authority_secret(&self.validated.name);
-        let make = || security::authority(&self.validated.name, seconds).map_err(failed);
+        let of_authority = names::ca_secret(&self.validated.name);
+        let make = || security::generate_ca(&self.validated.name, seconds).map_err(failed);
         let Some(authority) = self.ensure(&of_authority, TLS, make).await? else {
             return Ok(None);
         };
-        let make = || security::certificate(self.validated, &authority, seconds).map_err(failed);
+        let make =
+            || security::issue_certificate(self.validated, &authority, seconds).map_err(failed);
         let Some(data) = self.ensure(name, TLS, make).await? else {
             return Ok(None);
         };
@@ -272,7 +289,7 @@ impl Secrets<'_> {
         let expires = data
             .get(security::CERTIFICATE)
             .and_then(|text| tls::expires(text));
-        let is_current = expires.is_some_and(|expires| !security::is_due(expires, seconds));
+        let is_current = expires.is_some_and(|expires| !security::needs_renewal(expires, seconds));
         if is_current || self.validated.paused {
             return Ok(Some(data));
         }
@@ -286,8 +303,8 @@ impl Secrets<'_> {
         &self,
         name: &str,
         kind: &str,
-        make: impl FnOnce() -> Result<Data, Error>,
-    ) -> Result<Option<Data>, Error> {
+        make: impl FnOnce() -> Result<SecretData, Error>,
+    ) -> Result<Option<SecretData>, Error> {
         if let Some(found) = read(&self.api, name).await? {
             return Ok(Some(found));
         }
@@ -308,7 +325,7 @@ impl Secrets<'_> {
     }
 
     /// Replaces the content of a Secret that the operator made.
-    async fn change(&self, name: &str, data: &Data) -> Result<(), Error> {
+    async fn change(&self, name: &str, data: &SecretData) -> Result<(), Error> {
         let found = self.api.get_metadata_opt(name).await;
         let found = found.during(|| format!("read Secret {name}"))?;
         let is_ours = found
@@ -328,7 +345,7 @@ pub(super) async fn patch(
     api: &Api<Secret>,
     name: &str,
     metadata: &ObjectMeta,
-    data: &Data,
+    data: &SecretData,
 ) -> Result<(), Error> {
     let patch = Patch::Merge(json!({"metadata": metadata, "data": bytes(data)}));
     let params = PatchParams {
@@ -343,7 +360,7 @@ pub(super) async fn patch(
 }
 
 /// The content of a Secret, if it exists.
-pub(super) async fn read(api: &Api<Secret>, name: &str) -> Result<Option<Data>, Error> {
+pub(super) async fn read(api: &Api<Secret>, name: &str) -> Result<Option<SecretData>, Error> {
     let found = api.get_opt(name).await;
     let found = found.during(|| format!("read Secret {name}"))?;
     Ok(found.as_ref().map(contents))
@@ -354,8 +371,8 @@ pub(super) async fn create(
     api: &Api<Secret>,
     metadata: ObjectMeta,
     kind: &str,
-    data: Data,
-) -> Result<Data, Error> {
+    data: SecretData,
+) -> Result<SecretData, Error> {
     let name = metadata.name.clone().unwrap_or_default();
     let secret = Secret {
         metadata,
@@ -392,17 +409,17 @@ pub(super) fn random() -> Result<[u8; security::RANDOM_BYTES], Error> {
     }
 }
 
-pub(super) fn check_user(secret: &str, data: &Data) -> Result<(), Error> {
+pub(super) fn check_user(secret: &str, data: &SecretData) -> Result<(), Error> {
     security::check_user(data).map_err(|problem| unusable(secret, &problem))
 }
 
-pub(super) fn contents(secret: &Secret) -> Data {
+pub(super) fn contents(secret: &Secret) -> SecretData {
     let data = secret.data.iter().flatten();
     data.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned()))
         .collect()
 }
 
-fn bytes(data: &Data) -> BTreeMap<String, ByteString> {
+fn bytes(data: &SecretData) -> BTreeMap<String, ByteString> {
     data.iter()
         .map(|(key, value)| (key.clone(), ByteString(value.clone().into_bytes())))
         .collect()

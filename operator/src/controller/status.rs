@@ -9,16 +9,16 @@ use kube::core::{DeserializeGuard, NamespaceResourceScope};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{RocketCluster, RocketClusterStatus};
-use operator_core::plan::{Observed, Plan};
+use operator_core::plan::{ObservedCluster, ReconcilePlan};
 use operator_core::status::{self, DEGRADED, READY, SECURITY_WARNING};
-use operator_core::validate::Invalid;
+use operator_core::validate::InvalidSpec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{Guarded, reference, warn};
-use crate::context::{Context, FIELD_MANAGER};
-use crate::error::{During, Error, is_not_found};
+use super::{GuardedCluster, reference, warn};
+use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// The current time in whole seconds, as the API server stores it.
 pub(super) fn now() -> Time {
@@ -27,34 +27,36 @@ pub(super) fn now() -> Time {
 }
 
 /// Writes the status after a plan was carried out, and returns it.
-pub(super) async fn of(
-    context: &Context,
+pub(super) async fn write_reconciled(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    plan: &Plan,
-    observed: &Observed,
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
 ) -> Result<Option<RocketClusterStatus>, Error> {
     let status = status::status(plan, observed, cluster.status.as_ref(), &now());
     let before = cluster.status.as_ref();
     // Each write of the status triggers another reconcile. Numbers that always change would keep the operator busy for
     // ever.
-    let same_but_figures =
-        before.is_some_and(|b| status::without_figures(b) == status::without_figures(&status));
+    let same_but_figures = before
+        .is_some_and(|b| status::without_statistics(b) == status::without_statistics(&status));
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    context.metrics.seen(&namespace, &name, &status.conditions);
-    if same_but_figures && !context.figures_due(&namespace, &name) {
+    context
+        .metrics
+        .set_conditions(&namespace, &name, &status.conditions);
+    if same_but_figures && !context.stats_due(&namespace, &name) {
         return Ok(Some(status));
     }
-    context.figures_written(&namespace, &name);
-    tell_turns(context, cluster, cluster.status.as_ref(), &status).await;
+    context.mark_stats_written(&namespace, &name);
+    record_transitions(context, cluster, cluster.status.as_ref(), &status).await;
     write(context, cluster, cluster.status.as_ref(), &status).await?;
     Ok(Some(status))
 }
 
 /// Writes the status for a spec that is invalid.
-pub(super) async fn invalid(
-    context: &Context,
+pub(super) async fn write_invalid(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    invalid: &Invalid,
+    invalid: &InvalidSpec,
 ) -> Result<(), Error> {
     let status = status::refused(
         &context.defaults.tag,
@@ -64,15 +66,15 @@ pub(super) async fn invalid(
         cluster.status.as_ref(),
         &now(),
     );
-    tell_turns(context, cluster, cluster.status.as_ref(), &status).await;
+    record_transitions(context, cluster, cluster.status.as_ref(), &status).await;
     write(context, cluster, cluster.status.as_ref(), &status).await
 }
 
 /// Writes the status after a failed step; with a plan also everything that is known.
-pub(super) async fn failed(
-    context: &Context,
+pub(super) async fn write_failed(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    seen: Option<(&Plan, &Observed)>,
+    seen: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: &Error,
 ) -> Result<(), Error> {
     let (before, now) = (cluster.status.as_ref(), now());
@@ -85,7 +87,7 @@ pub(super) async fn failed(
         &context.defaults.tag,
         known,
         generation,
-        &status::Failure {
+        &status::ReconcileFailure {
             reason: error.reason(),
             message: &error.to_string(),
             only_user: matches!(error, Error::Foreign { .. } | Error::Secret { .. }),
@@ -93,15 +95,15 @@ pub(super) async fn failed(
         before,
         &now,
     );
-    tell_turns(context, cluster, before, &status).await;
+    record_transitions(context, cluster, before, &status).await;
     write(context, cluster, before, &status).await
 }
 
 /// Handles an object that cannot be parsed as a RocketCluster, because an old or damaged definition accepted it. Its
 /// status cannot be parsed either.
-pub(super) async fn unreadable(
-    context: &Context,
-    object: &Guarded,
+pub(super) async fn write_unreadable(
+    context: &ReconcileContext,
+    object: &GuardedCluster,
     error: &str,
 ) -> Result<(), Error> {
     let message = format!("this object cannot be read as a RocketCluster: {error}");
@@ -131,13 +133,15 @@ pub(super) async fn unreadable(
 }
 
 pub(super) async fn write(
-    context: &Context,
+    context: &ReconcileContext,
     object: &(impl Resource<DynamicType = ()> + Debug),
     before: Option<&RocketClusterStatus>,
     status: &RocketClusterStatus,
 ) -> Result<(), Error> {
     let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
-    context.metrics.seen(&namespace, &name, &status.conditions);
+    context
+        .metrics
+        .set_conditions(&namespace, &name, &status.conditions);
     if before == Some(status) {
         return Ok(());
     }
@@ -147,7 +151,7 @@ pub(super) async fn write(
 
 /// Writes the status of an object. `None`: the object was deleted meanwhile.
 pub(super) async fn patch<K>(
-    context: &Context,
+    context: &ReconcileContext,
     namespace: &str,
     name: &str,
     status: &impl Serialize,
@@ -174,8 +178,8 @@ where
 }
 
 /// Sends an event when `Ready` changes, and for each new problem that the user has to solve.
-async fn tell_turns(
-    context: &Context,
+async fn record_transitions(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     before: Option<&RocketClusterStatus>,
     after: &RocketClusterStatus,
@@ -193,13 +197,13 @@ async fn tell_turns(
             READY => (EventType::Warning, turned && old.is_some()),
             DEGRADED | SECURITY_WARNING if condition.status == "True" => (
                 EventType::Warning,
-                turned || says_something_else(old, condition),
+                turned || condition_changed(old, condition),
             ),
             _ => continue,
         };
         if tell {
             context
-                .tell(
+                .record_event(
                     &reference(cluster),
                     type_,
                     &condition.reason,
@@ -211,6 +215,6 @@ async fn tell_turns(
     }
 }
 
-fn says_something_else(old: Option<&Condition>, new: &Condition) -> bool {
+fn condition_changed(old: Option<&Condition>, new: &Condition) -> bool {
     old.is_none_or(|old| old.reason != new.reason || old.message != new.message)
 }

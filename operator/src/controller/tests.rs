@@ -7,21 +7,21 @@ mod simulation;
 
 use std::collections::BTreeMap;
 
-use operator_core::validate::Defaults;
+use operator_core::validate::OperatorDefaults;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fixtures::chaos::Dice;
-use crate::fixtures::{Crash, Fake};
+use crate::fixtures::chaos::Rng;
+use crate::fixtures::{CrashPoint, FakeKube};
 
 /// Reconciles a cluster until there is nothing left to do, as watches and requeues would. Returns the number of
 /// reconciles.
-async fn settle(fake: &Fake, context: &Arc<Context>, name: &str) -> usize {
+async fn converge(fake: &FakeKube, context: &Arc<ReconcileContext>, name: &str) -> usize {
     for round in 0..200 {
         let before = fake.state().writes.len();
-        let calm = look(fake, context, name)
+        let calm = reconcile_once(fake, context, name)
             .await
-            .is_ok_and(|action| action == Action::requeue(CALM));
+            .is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL));
         fake.tick();
         if calm && fake.state().writes.len() == before {
             return round;
@@ -29,18 +29,22 @@ async fn settle(fake: &Fake, context: &Arc<Context>, name: &str) -> usize {
     }
     panic!(
         "not settled: {:?}, {:#?}",
-        look(fake, context, name).await,
+        reconcile_once(fake, context, name).await,
         fake.state().writes
     );
 }
 
-async fn look(fake: &Fake, context: &Arc<Context>, name: &str) -> Result<Action, Error> {
+async fn reconcile_once(
+    fake: &FakeKube,
+    context: &Arc<ReconcileContext>,
+    name: &str,
+) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", name).unwrap();
-    let object: Guarded = serde_json::from_value(object).unwrap();
+    let object: GuardedCluster = serde_json::from_value(object).unwrap();
     reconcile(Arc::new(object), context.clone()).await
 }
 
-fn condition(fake: &Fake, name: &str, kind: &str) -> (String, String, String) {
+fn condition(fake: &FakeKube, name: &str, kind: &str) -> (String, String, String) {
     let object = fake.get("rocketclusters", name).unwrap();
     let conditions = object["status"]["conditions"].as_array().unwrap();
     let found = conditions.iter().find(|c| c["type"] == kind).unwrap();
@@ -48,11 +52,11 @@ fn condition(fake: &Fake, name: &str, kind: &str) -> (String, String, String) {
     (text("status"), text("reason"), text("message"))
 }
 
-async fn running(spec: Value) -> (Fake, Arc<Context>) {
-    let fake = Fake::default();
+async fn running(spec: Value) -> (FakeKube, Arc<ReconcileContext>) {
+    let fake = FakeKube::default();
     fake.user_applies("demo", spec);
     let context = fake.context();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     let mut state = fake.state();
     state.writes.clear();
@@ -67,10 +71,10 @@ fn multi_master() -> Value {
 
 #[tokio::test]
 async fn a_cluster_comes_up() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     fake.user_applies("demo", multi_master());
     let context = fake.context();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(
         condition(&fake, "demo", "Ready"),
         (
@@ -123,13 +127,15 @@ async fn a_cluster_comes_up() {
 async fn nothing_is_written_when_nothing_changed() {
     let (fake, context) = running(multi_master()).await;
     for _ in 0..3 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     // A new process applies all objects once, which changes nothing.
-    let versions = fake.essence();
-    look(&fake, &fake.context(), "demo").await.unwrap();
-    assert_eq!(fake.essence(), versions);
+    let versions = fake.normalized_objects();
+    reconcile_once(&fake, &fake.context(), "demo")
+        .await
+        .unwrap();
+    assert_eq!(fake.normalized_objects(), versions);
     assert_eq!(
         fake.state()
             .writes
@@ -144,7 +150,7 @@ async fn nothing_is_written_when_nothing_changed() {
 #[tokio::test]
 async fn drift_is_put_back() {
     let (fake, context) = running(multi_master()).await;
-    let before = fake.essence();
+    let before = fake.normalized_objects();
     fake.edit("services", "demo-namesrv", |o| {
         o["spec"]["ports"][0]["port"] = json!(1)
     });
@@ -156,8 +162,8 @@ async fn drift_is_put_back() {
     });
     fake.remove("services", "demo-broker-1");
     fake.remove("poddisruptionbudgets", "demo-namesrv");
-    settle(&fake, &context, "demo").await;
-    assert_eq!(fake.essence(), before);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(fake.normalized_objects(), before);
 }
 
 #[tokio::test]
@@ -186,7 +192,7 @@ async fn orphans_are_swept_and_nobody_elses_objects() {
             "uid-of-an-earlier-demo",
         ),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("configmaps", "demo-of-an-older-operator"), None);
     assert_eq!(fake.get("services", "demo-of-an-older-operator"), None);
     assert!(fake.get("configmaps", "demo-of-an-earlier-demo").is_some());
@@ -202,11 +208,13 @@ async fn orphans_are_swept_and_nobody_elses_objects() {
 
 #[tokio::test]
 async fn an_object_of_somebody_else_is_not_taken_over() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     fake.user_applies("demo", multi_master());
     fake.insert("services", json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "demo-namesrv", "namespace": "shop", "uid": "x"}, "spec": {"clusterIP": "10.96.0.1"}}));
     let before = fake.get("services", "demo-namesrv");
-    let error = look(&fake, &fake.context(), "demo").await.unwrap_err();
+    let error = reconcile_once(&fake, &fake.context(), "demo")
+        .await
+        .unwrap_err();
     assert_eq!(error.reason(), "ObjectNotOurs");
     assert_eq!(fake.get("services", "demo-namesrv"), before);
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
@@ -218,7 +226,7 @@ async fn an_object_of_somebody_else_is_not_taken_over() {
 }
 
 /// The restarted pods, in order.
-fn restarts(fake: &Fake) -> Vec<String> {
+fn restarts(fake: &FakeKube) -> Vec<String> {
     fake.state()
         .writes
         .iter()
@@ -243,9 +251,9 @@ async fn a_new_image_rolls_every_pod_one_by_one() {
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
     );
     // The first reconcile already reports that the change is not done.
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(condition(&fake, "demo", "Progressing").0, "True");
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(
         restarts(&fake),
         [
@@ -280,7 +288,7 @@ async fn a_pod_that_a_budget_protects_stays_until_its_eviction_is_allowed() {
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
     );
     for _ in 0..5 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(fake.state().worst, 0);
@@ -291,13 +299,13 @@ async fn a_pod_that_a_budget_protects_stays_until_its_eviction_is_allowed() {
         "{message}"
     );
     fake.state().evicts_none = None;
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert_eq!(fake.state().worst, 1);
 }
 
 /// Writes something into the pod template of a StatefulSet, as `kubectl` does under its own name.
-fn edit_template(fake: &Fake, name: &str, fields: Value, edit: impl FnOnce(&mut Value)) {
+fn edit_template(fake: &FakeKube, name: &str, fields: Value, edit: impl FnOnce(&mut Value)) {
     fake.edit("statefulsets", name, |set| {
         edit(&mut set["spec"]["template"]);
         set["metadata"]["managedFields"] = json!([
@@ -311,7 +319,7 @@ fn edit_template(fake: &Fake, name: &str, fields: Value, edit: impl FnOnce(&mut 
 #[tokio::test]
 async fn a_hand_edit_of_a_pod_template_is_put_back_and_restarts_nothing() {
     let (fake, context) = running(multi_master()).await;
-    let template = |fake: &Fake| {
+    let template = |fake: &FakeKube| {
         fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["template"].clone()
     };
     let before = template(&fake);
@@ -320,7 +328,7 @@ async fn a_hand_edit_of_a_pod_template_is_put_back_and_restarts_nothing() {
         template["spec"]["hostNetwork"] = json!(true);
         template["spec"]["containers"][0]["env"] = json!([{"name": "DEBUG", "value": "1"}]);
     });
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(template(&fake), before);
     assert_eq!(restarts(&fake), [""; 0]);
 }
@@ -333,7 +341,7 @@ async fn kubectl_rollout_restart_replaces_the_pods_in_the_order_of_a_roll() {
     edit_template(&fake, "demo-namesrv", fields, |template| {
         template["metadata"]["annotations"][annotation] = json!("2026-12-18T05:00:00Z");
     });
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-namesrv-1", "demo-namesrv-0"]);
     assert_eq!(fake.state().worst, 1);
 }
@@ -345,7 +353,7 @@ async fn a_changed_key_rolls_the_brokers_only() {
         "demo",
         json!({"mode": "multi-master", "broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     assert_eq!(fake.state().worst, 1);
 }
@@ -358,7 +366,7 @@ async fn a_broker_that_is_not_registered_again_holds_the_roll() {
         json!({"mode": "multi-master", "broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}),
     );
     for _ in 0..20 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         if restarts(&fake).len() == 1 {
             let mut state = fake.state();
             state.unregistered.insert("demo-broker-0-0".to_owned());
@@ -371,7 +379,7 @@ async fn a_broker_that_is_not_registered_again_holds_the_roll() {
         "a rolling restart goes on; demo-broker-0-0 is not registered with every name server yet"
     );
     fake.state().unregistered.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
 }
 
@@ -383,7 +391,7 @@ async fn a_bad_image_stops_at_one_pod_and_is_repaired() {
         json!({"mode": "multi-master", "image": {"tag": "bad"}}),
     );
     for _ in 0..20 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), ["demo-namesrv-1"]);
@@ -392,7 +400,7 @@ async fn a_bad_image_stops_at_one_pod_and_is_repaired() {
         "demo-namesrv-1: ImagePullBackOff: no such image. Remedy: check spec.image, and imagePullSecrets in spec.broker.pod and spec.nameServer.pod"
     );
     fake.user_applies("demo", multi_master());
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert_eq!(restarts(&fake), ["demo-namesrv-1", "demo-namesrv-1"]);
 }
@@ -405,7 +413,7 @@ async fn name_servers_scale_without_touching_a_broker() {
             "demo",
             json!({"mode": "multi-master", "nameServer": {"replicas": replicas}}),
         );
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(fake.names("pods").len(), 2 + replicas);
     }
     assert_eq!(restarts(&fake), [""; 0]);
@@ -422,7 +430,7 @@ async fn slaves_are_restarted_before_their_masters_and_each_waits_until_the_last
         let mut spec = with_slaves(mode);
         spec["image"] = json!({"tag": "2.0"});
         fake.user_applies("demo", spec);
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(
             restarts(&fake),
             [
@@ -449,7 +457,7 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
     spec["broker"] = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
     fake.user_applies("demo", spec);
     for _ in 0..20 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     // This pod is itself outdated and unhealthy, so it restarts. No other pod does.
@@ -462,7 +470,7 @@ async fn a_slave_that_does_not_catch_up_holds_its_master() {
         (&json!("Slave"), &json!(false), &json!(false))
     );
     fake.state().lag.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 4);
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
     assert_eq!(status["inSync"], "4/4");
@@ -478,7 +486,7 @@ async fn single_master_becomes_master_and_slave_without_a_restart() {
         "demo",
         json!({"mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"groups": 1}}),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), [""; 0]);
     assert!(fake.get("pods", "demo-broker-0-1").is_some());
     // Keys that take effect at once were set in the running master.
@@ -493,21 +501,21 @@ async fn single_master_becomes_master_and_slave_without_a_restart() {
 async fn a_master_promises_copies_only_when_there_is_one_and_stops_before_the_last_goes() {
     let (fake, context) = running(multi_master()).await;
     fake.user_applies("demo", json!({"mode": "2m-2s-sync"}));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     let role = |pod: &str| fake.state().values[pod]["brokerRole"].clone();
     assert_eq!(role("demo-broker-0-0"), "SYNC_MASTER");
     fake.state().writes.clear();
     fake.user_applies("demo", multi_master());
     // The slaves stay until their masters no longer wait for copies.
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.tick();
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(
         fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"],
         2
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
     assert_eq!(role("demo-broker-0-0"), "ASYNC_MASTER");
     assert_eq!(fake.get("pods", "demo-broker-0-1"), None);
@@ -526,12 +534,12 @@ async fn a_slave_that_cannot_run_does_not_keep_itself() {
         "demo",
         json!({"mode": "2m-2s-sync", "nameServer": {"replicas": 1}, "broker": {"replicasPerGroup": 3}}),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     fake.state()
         .lag
         .insert("demo-broker-1-2".to_owned(), 1 << 40);
     fake.user_applies("demo", with_slaves("2m-2s-sync"));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("pods", "demo-broker-1-2"), None);
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert_eq!(restarts(&fake), [""; 0]);
@@ -560,7 +568,7 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
         "demo",
         dledger(json!({"config": {"flushDiskType": "SYNC_FLUSH"}})),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(
         restarts(&fake),
         ["demo-broker-0-2", "demo-broker-0-0", "demo-broker-0-1"]
@@ -574,7 +582,7 @@ async fn a_group_that_elects_is_restarted_leader_last_and_keeps_its_majority() {
 async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
     let (fake, context) = running(dledger(json!({}))).await;
     fake.user_applies("demo", dledger(json!({"replicasPerGroup": 5})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.state().elected["demo-broker-0"].members.len(), 5);
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     let took: Vec<String> = fake
@@ -598,7 +606,7 @@ async fn members_come_and_go_one_at_a_time_and_nobody_is_restarted() {
         .unwrap()
         .leader = Some("n4".to_owned());
     fake.user_applies("demo", dledger(json!({})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.state().elected["demo-broker-0"].members.len(), 3);
     assert_eq!(fake.get("pods", "demo-broker-0-3"), None);
     assert_eq!(restarts(&fake), [""; 0]);
@@ -614,7 +622,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
     }
     fake.user_applies("demo", dledger(json!({})));
     for _ in 0..10 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(fake.state().elected["demo-broker-0"].members.len(), 5);
@@ -630,7 +638,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         dledger(json!({"replicasPerGroup": 5, "config": {"flushDiskType": "SYNC_FLUSH"}})),
     );
     for _ in 0..30 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), ["demo-broker-0-2"]);
@@ -643,7 +651,7 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         "{message}"
     );
     fake.state().lag.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 5);
     assert_eq!(fake.state().violations, [""; 0]);
 }
@@ -659,7 +667,7 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
         .insert("traceOn".to_owned(), "false".to_owned());
     let spec = |config: Value| json!({"mode": "multi-master", "broker": {"config": config}});
     fake.user_applies("demo", spec(json!({"fileReservedTime": 48})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let value = |pod: &str, key: &str| fake.state().values[pod][key].clone();
     for pod in ["demo-broker-0-0", "demo-broker-1-0"] {
         assert_eq!(value(pod, "fileReservedTime"), "48");
@@ -677,10 +685,10 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
         .get_mut("demo-broker-0-0")
         .unwrap()
         .insert("fileReservedTime".to_owned(), "1".to_owned());
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(value("demo-broker-0-0", "fileReservedTime"), "48");
     fake.user_applies("demo", spec(json!({})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(value("demo-broker-1-0", "fileReservedTime"), "72");
     assert_eq!(value("demo-broker-1-0", "traceOn"), "false");
     assert_eq!(restarts(&fake), [""; 0]);
@@ -695,7 +703,7 @@ async fn a_key_that_a_broker_does_not_take_is_named() {
         json!({"mode": "multi-master", "broker": {"config": {"fileReservedTime": 90}}}),
     );
     for _ in 0..4 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
@@ -709,10 +717,10 @@ async fn a_key_that_a_broker_does_not_take_is_named() {
 #[tokio::test]
 async fn a_change_between_kinds_of_logs_changes_nothing() {
     let (fake, context) = running(with_slaves("2m-2s-sync")).await;
-    let before = fake.essence();
+    let before = fake.normalized_objects();
     fake.user_applies("demo", dledger(json!({"groups": 2})));
     for _ in 0..4 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     let children = |all: BTreeMap<String, Value>| -> Vec<_> {
@@ -720,7 +728,7 @@ async fn a_change_between_kinds_of_logs_changes_nothing() {
         all.retain(|(name, _)| !name.starts_with("rocketclusters"));
         all
     };
-    assert_eq!(children(fake.essence()), children(before));
+    assert_eq!(children(fake.normalized_objects()), children(before));
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(
         (truth.as_str(), reason.as_str()),
@@ -735,8 +743,8 @@ async fn a_change_between_kinds_of_logs_changes_nothing() {
 #[tokio::test]
 async fn paused_touches_nothing() {
     let (fake, context) = running(multi_master()).await;
-    let children = |fake: &Fake| -> Vec<_> {
-        fake.essence()
+    let children = |fake: &FakeKube| -> Vec<_> {
+        fake.normalized_objects()
             .into_iter()
             .filter(|(name, _)| !name.starts_with("rocketclusters"))
             .collect()
@@ -749,7 +757,7 @@ async fn paused_touches_nothing() {
         o["spec"]["ports"][0]["port"] = json!(1)
     });
     let before = children(&fake);
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(children(&fake), before);
     assert_eq!(condition(&fake, "demo", "Progressing").1, "Paused");
 }
@@ -763,8 +771,8 @@ async fn a_spec_that_cannot_be_used_is_told_and_what_runs_is_left() {
         json!({"mode": "multi-master", "broker": {"config": {"brokerId": 7}}}),
     );
     assert_eq!(
-        look(&fake, &context, "demo").await.unwrap(),
-        Action::requeue(REFUSED)
+        reconcile_once(&fake, &context, "demo").await.unwrap(),
+        Action::requeue(INVALID_REQUEUE_INTERVAL)
     );
     fake.tick();
     let (_, reason, message) = condition(&fake, "demo", "Ready");
@@ -794,15 +802,15 @@ async fn an_object_that_cannot_be_read_is_told_and_stops_nobody_else() {
     let (fake, context) = running(multi_master()).await;
     fake.user_applies("broken", json!({"mode": ["not", "a", "mode"]}));
     assert_eq!(
-        look(&fake, &context, "broken").await.unwrap(),
-        Action::requeue(REFUSED)
+        reconcile_once(&fake, &context, "broken").await.unwrap(),
+        Action::requeue(INVALID_REQUEUE_INTERVAL)
     );
     assert_eq!(condition(&fake, "broken", "Ready").1, "NotReadable");
     fake.user_applies(
         "demo",
         json!({"mode": "multi-master", "broker": {"groups": 3}}),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
 }
 
@@ -813,7 +821,7 @@ async fn a_deleted_cluster_is_left_to_the_garbage_collector() {
         o["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z")
     });
     assert_eq!(
-        look(&fake, &context, "demo").await.unwrap(),
+        reconcile_once(&fake, &context, "demo").await.unwrap(),
         Action::await_change()
     );
     assert_eq!(fake.state().writes, [""; 0]);
@@ -821,13 +829,14 @@ async fn a_deleted_cluster_is_left_to_the_garbage_collector() {
 
 #[tokio::test]
 async fn failures_cost_a_growing_pause_of_their_own() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     fake.user_applies("demo", multi_master());
     fake.user_applies("other", multi_master());
     let context = fake.context();
     let object = |name: &str| {
         Arc::new(
-            serde_json::from_value::<Guarded>(fake.get("rocketclusters", name).unwrap()).unwrap(),
+            serde_json::from_value::<GuardedCluster>(fake.get("rocketclusters", name).unwrap())
+                .unwrap(),
         )
     };
     let error = Error::Foreign {
@@ -844,7 +853,7 @@ async fn failures_cost_a_growing_pause_of_their_own() {
         pause("demo");
     }
     assert_eq!(pause("demo"), seconds(120));
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(pause("demo"), seconds(1));
 }
 
@@ -864,14 +873,14 @@ async fn may_die_at_any_write(
         Some(_) => 1,
         None => stride,
     };
-    let undisturbed = Fake::default();
+    let undisturbed = FakeKube::default();
     for spec in steps {
         undisturbed.user_applies("demo", spec.clone());
         let context = undisturbed.context();
-        settle(&undisturbed, &context, "demo").await;
+        converge(&undisturbed, &context, "demo").await;
     }
-    let end = undisturbed.essence();
-    let members = |fake: &Fake| -> Vec<_> {
+    let end = undisturbed.normalized_objects();
+    let members = |fake: &FakeKube| -> Vec<_> {
         let state = fake.state();
         let groups = state.elected.iter();
         groups
@@ -879,19 +888,19 @@ async fn may_die_at_any_write(
             .collect()
     };
     assert_eq!(undisturbed.state().violations, [""; 0]);
-    for (crash, first) in [(Crash::Before, 1), (Crash::After, 1 + stride / 2)] {
+    for (crash, first) in [(CrashPoint::Before, 1), (CrashPoint::After, 1 + stride / 2)] {
         let mut crashes = 0;
         for call in (first..).step_by(stride) {
-            let fake = Fake::default();
+            let fake = FakeKube::default();
             fake.state().crash = Some((call, crash));
             for spec in steps {
                 fake.user_applies("demo", spec.clone());
                 let mut context = fake.context();
                 while !fake.state().crashed {
                     let before = fake.state().writes.len();
-                    let calm = look(&fake, &context, "demo")
+                    let calm = reconcile_once(&fake, &context, "demo")
                         .await
-                        .is_ok_and(|action| action == Action::requeue(CALM));
+                        .is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL));
                     if fake.state().crashed {
                         break;
                     }
@@ -904,9 +913,9 @@ async fn may_die_at_any_write(
                     fake.tick();
                     context = fake.context();
                 }
-                settle(&fake, &context, "demo").await;
+                converge(&fake, &context, "demo").await;
             }
-            let got = fake.essence();
+            let got = fake.normalized_objects();
             assert_eq!(
                 got.keys().collect::<Vec<_>>(),
                 end.keys().collect::<Vec<_>>(),
@@ -1000,8 +1009,8 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
     };
     let mut ends = BTreeMap::new();
     for seed in seeds {
-        let mut dice = Dice::new(seed);
-        let fake = Fake::default();
+        let mut dice = Rng::new(seed);
+        let fake = FakeKube::default();
         let mut context = fake.context();
         let mut last = 0;
         for _ in 0..4 {
@@ -1011,8 +1020,8 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                 match dice.below(12) {
                     0 => context = version(&fake, ["1", "2"][dice.below(2)]),
                     1 => {
-                        let when = [Crash::Before, Crash::After][dice.below(2)];
-                        fake.crash_soon(1 + dice.below(3), when);
+                        let when = [CrashPoint::Before, CrashPoint::After][dice.below(2)];
+                        fake.crash_after(1 + dice.below(3), when);
                     }
                     2 if fake.all_are_ready() => {
                         let pods = fake.names("pods");
@@ -1021,7 +1030,7 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                     _ => {}
                 }
                 // A failed call ends this process.
-                if look(&fake, &context, "demo").await.is_err() {
+                if reconcile_once(&fake, &context, "demo").await.is_err() {
                     context = fake.context();
                 }
                 if dice.below(5) > 0 {
@@ -1029,14 +1038,14 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                 }
             }
         }
-        settle(&fake, &version(&fake, "2"), "demo").await;
+        converge(&fake, &version(&fake, "2"), "demo").await;
         if let std::collections::btree_map::Entry::Vacant(end) = ends.entry(last) {
-            let fresh = Fake::default();
+            let fresh = FakeKube::default();
             fresh.user_applies("demo", specs[last].clone());
-            settle(&fresh, &version(&fresh, "2"), "demo").await;
-            end.insert(fresh.essence());
+            converge(&fresh, &version(&fresh, "2"), "demo").await;
+            end.insert(fresh.normalized_objects());
         }
-        let got = fake.essence();
+        let got = fake.normalized_objects();
         for (name, object) in &ends[&last] {
             assert_eq!(got.get(name), Some(object), "seed {seed}: {name}");
         }
@@ -1097,7 +1106,7 @@ async fn a_master_that_misses_questions_is_restarted_after_its_slave_and_not_bef
     spec["broker"] = json!({"config": {"flushDiskType": "SYNC_FLUSH"}});
     fake.user_applies("demo", spec);
     for _ in 0..10 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), [""; 0]);
@@ -1106,7 +1115,7 @@ async fn a_master_that_misses_questions_is_restarted_after_its_slave_and_not_bef
         "3 pods to restart; waiting: demo-broker-0-0 is ready but does not answer the operator"
     );
     fake.state().silent.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(
         restarts(&fake),
         [
@@ -1119,7 +1128,7 @@ async fn a_master_that_misses_questions_is_restarted_after_its_slave_and_not_bef
 }
 
 /// Moves the start of all waits far into the past.
-fn long_ago(fake: &Fake, name: &str) {
+fn backdate_waits(fake: &FakeKube, name: &str) {
     fake.edit("rocketclusters", name, |object| {
         for wait in object["status"]["waiting"].as_array_mut().unwrap() {
             wait["since"] = json!("2020-01-01T00:00:00Z");
@@ -1129,7 +1138,7 @@ fn long_ago(fake: &Fake, name: &str) {
 
 #[tokio::test]
 async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let said = "pods \"x\" is forbidden: violates PodSecurity \"restricted:latest\"";
     for set in ["demo-broker-1", "demo-namesrv"] {
         fake.state().no_pods.insert(set.to_owned(), said.to_owned());
@@ -1137,12 +1146,12 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
     fake.user_applies("demo", multi_master());
     let context = fake.context();
     for _ in 0..3 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
-    long_ago(&fake, "demo");
-    look(&fake, &context, "demo").await.unwrap();
+    backdate_waits(&fake, "demo");
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!((truth.as_str(), reason.as_str()), ("True", "FailedCreate"));
     assert!(
@@ -1154,7 +1163,7 @@ async fn what_keeps_kubernetes_from_making_a_pod_is_told() {
         "{message}"
     );
     fake.state().no_pods.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
     assert!(fake.get("rocketclusters", "demo").unwrap()["status"]["waiting"].is_null());
 }
@@ -1175,11 +1184,11 @@ async fn the_number_of_groups_stands_in_the_spec_for_all_modes() {
         // A number that the user wrote is kept, and a paused cluster is not changed.
         let three = json!({"mode": "multi-master", "broker": {"groups": 3}});
         fake.user_applies("other", three);
-        look(&fake, &context, "other").await.unwrap();
+        reconcile_once(&fake, &context, "other").await.unwrap();
         let object = fake.get("rocketclusters", "other").unwrap();
         assert_eq!(object["spec"]["broker"]["groups"], 3);
         fake.user_applies("still", json!({"mode": mode, "paused": true}));
-        look(&fake, &context, "still").await.unwrap();
+        reconcile_once(&fake, &context, "still").await.unwrap();
         let object = fake.get("rocketclusters", "still").unwrap();
         assert!(object["spec"]["broker"]["groups"].is_null());
     }
@@ -1187,14 +1196,16 @@ async fn the_number_of_groups_stands_in_the_spec_for_all_modes() {
 
 #[tokio::test]
 async fn nobody_owns_the_number_of_groups_that_nobody_wrote() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     fake.user_applies("demo", multi_master());
     let entry = |manager: &str| json!({"manager": manager, "operation": "Update", "fieldsType": "FieldsV1", "fieldsV1": {}});
     fake.edit("rocketclusters", "demo", |object| {
         object["metadata"]["managedFields"] =
             json!([entry("kubectl"), entry("rocketcluster-defaults")]);
     });
-    look(&fake, &fake.context(), "demo").await.unwrap();
+    reconcile_once(&fake, &fake.context(), "demo")
+        .await
+        .unwrap();
     let object = fake.get("rocketclusters", "demo").unwrap();
     assert_eq!(
         object["metadata"]["managedFields"],
@@ -1204,22 +1215,22 @@ async fn nobody_owns_the_number_of_groups_that_nobody_wrote() {
 }
 
 /// An operator whose default images have this tag. Every other tag is another version.
-fn version(fake: &Fake, tag: &str) -> Arc<Context> {
-    fake.context_of(Defaults {
+fn version(fake: &FakeKube, tag: &str) -> Arc<ReconcileContext> {
+    fake.context_of(OperatorDefaults {
         tag: tag.to_owned(),
-        ..Defaults::default()
+        ..OperatorDefaults::default()
     })
 }
 
 const SHOPS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// Starts five clusters under version 1 of the operator.
-async fn five_clusters() -> Fake {
-    let fake = Fake::default();
+async fn five_clusters() -> FakeKube {
+    let fake = FakeKube::default();
     let context = version(&fake, "1");
     for name in SHOPS {
         fake.user_applies(name, json!({"mode": "single-master"}));
-        settle(&fake, &context, name).await;
+        converge(&fake, &context, name).await;
     }
     fake.state().writes.clear();
     fake.state().worst = 0;
@@ -1227,17 +1238,17 @@ async fn five_clusters() -> Fake {
 }
 
 /// Lets the operator look at all clusters, `rounds` times.
-async fn look_at_all(fake: &Fake, context: &Arc<Context>, rounds: usize) {
+async fn reconcile_all(fake: &FakeKube, context: &Arc<ReconcileContext>, rounds: usize) {
     for _ in 0..rounds {
         // The last one is the first to be looked at, so the order does not come from here.
         for name in SHOPS.iter().rev() {
-            look(fake, context, name).await.unwrap();
+            reconcile_once(fake, context, name).await.unwrap();
         }
         fake.tick();
     }
 }
 
-fn tags(fake: &Fake) -> Vec<String> {
+fn tags(fake: &FakeKube) -> Vec<String> {
     let pods = fake.names("pods");
     let image = |pod: &String| {
         let pod = fake.get("pods", pod).unwrap();
@@ -1255,9 +1266,9 @@ fn tags(fake: &Fake) -> Vec<String> {
 #[tokio::test]
 async fn a_new_version_of_the_operator_updates_one_cluster_after_the_other() {
     let fake = five_clusters().await;
-    look_at_all(&fake, &version(&fake, "1"), 3).await;
+    reconcile_all(&fake, &version(&fake, "1"), 3).await;
     assert_eq!(restarts(&fake), [""; 0]);
-    look_at_all(&fake, &version(&fake, "2"), 60).await;
+    reconcile_all(&fake, &version(&fake, "2"), 60).await;
     let expected: Vec<String> = SHOPS
         .iter()
         .flat_map(|name| [format!("{name}-namesrv-0"), format!("{name}-broker-0-0")])
@@ -1278,7 +1289,7 @@ async fn a_new_version_of_the_operator_updates_one_cluster_after_the_other() {
 async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     let fake = five_clusters().await;
     let bad = version(&fake, "bad");
-    look_at_all(&fake, &bad, 20).await;
+    reconcile_all(&fake, &bad, 20).await;
     assert_eq!(restarts(&fake), ["a-namesrv-0"]);
     assert_eq!(condition(&fake, "a", "UpdatePending").1, "Updating");
     let (truth, reason, message) = condition(&fake, "b", "UpdatePending");
@@ -1289,7 +1300,7 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     );
     assert_eq!(condition(&fake, "b", "Ready").0, "True");
     // The user goes back to the version before.
-    look_at_all(&fake, &version(&fake, "1"), 20).await;
+    reconcile_all(&fake, &version(&fake, "1"), 20).await;
     assert_eq!(restarts(&fake), ["a-namesrv-0", "a-namesrv-0"]);
     assert_eq!(tags(&fake), ["1"; 10]);
 }
@@ -1305,7 +1316,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
     fake.user_applies("b", spec(json!({"maintenanceWindows": [window]})));
     fake.user_applies("c", json!({"mode": "single-master", "paused": true}));
     let context = version(&fake, "2");
-    look_at_all(&fake, &context, 40).await;
+    reconcile_all(&fake, &context, 40).await;
     assert_eq!(
         restarts(&fake),
         ["d-namesrv-0", "d-broker-0-0", "e-namesrv-0", "e-broker-0-0"]
@@ -1319,7 +1330,7 @@ async fn a_cluster_is_updated_only_when_it_may_and_lets_others_pass() {
     fake.edit("rocketclusters", "a", |o| {
         o["metadata"]["annotations"] = json!({"rocketcluster.io/update-to": "2"})
     });
-    look_at_all(&fake, &context, 20).await;
+    reconcile_all(&fake, &context, 20).await;
     assert_eq!(restarts(&fake)[4..], ["a-namesrv-0", "a-broker-0-0"]);
     assert_eq!(condition(&fake, "a", "UpdatePending").1, "UpToDate");
 }
@@ -1329,15 +1340,15 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     let (fake, _) = running(json!({"mode": "2m-2s-async", "updates": {"policy": "Manual"}})).await;
     let spec = |broker: Value| json!({"mode": "2m-2s-async", "updates": {"policy": "Manual"}, "broker": broker});
     let context = version(&fake, "2");
-    settle(&fake, &context, "demo").await;
-    let waiting = fake.essence();
+    converge(&fake, &context, "demo").await;
+    let waiting = fake.normalized_objects();
     assert_eq!(restarts(&fake), [""; 0]);
     // Manual changes are undone, although this version would build something else.
     let fields = json!({"f:spec": {"f:hostNetwork": {}}});
     edit_template(&fake, "demo-broker-0", fields, |template| {
         template["spec"]["hostNetwork"] = json!(true);
     });
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let without_managers = |mut all: BTreeMap<String, Value>| {
         let set = all.get_mut("statefulsets/demo-broker-0").unwrap();
         set["metadata"]
@@ -1346,27 +1357,30 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
             .remove("managedFields");
         all
     };
-    assert_eq!(without_managers(fake.essence()), without_managers(waiting));
+    assert_eq!(
+        without_managers(fake.normalized_objects()),
+        without_managers(waiting)
+    );
     // More copies, and keys that running brokers take, restart nothing.
     let config = json!({"fileReservedTime": 48});
     fake.user_applies(
         "demo",
         spec(json!({"replicasPerGroup": 3, "config": config})),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(
         fake.state().values["demo-broker-1-1"]["fileReservedTime"],
         "48"
     );
     assert!(fake.get("pods", "demo-broker-1-2").is_some());
     fake.user_applies("demo", spec(json!({"config": config})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("pods", "demo-broker-1-2"), None);
     assert_eq!(restarts(&fake), [""; 0]);
     // Brokers that restart anyway take the new version. The name servers keep theirs.
     let config = json!({"flushDiskType": "SYNC_FLUSH"});
     fake.user_applies("demo", spec(json!({"config": config})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 4);
     assert_eq!(tags(&fake)[..4], ["2"; 4]);
     assert_ne!(tags(&fake)[4..], ["2"; 2]);
@@ -1374,7 +1388,7 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
 }
 
 /// The rules by which Flux, `helm --wait` and other tools judge any object (kstatus).
-fn kstatus(fake: &Fake, name: &str) -> &'static str {
+fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
     let object = fake.get("rocketclusters", name).unwrap();
     if object["status"]["observedGeneration"] != object["metadata"]["generation"] {
         return "InProgress";
@@ -1397,13 +1411,13 @@ fn kstatus(fake: &Fake, name: &str) -> &'static str {
 
 #[tokio::test]
 async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let context = fake.context();
     fake.user_applies("demo", multi_master());
     assert_eq!(kstatus(&fake, "demo"), "InProgress");
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(kstatus(&fake, "demo"), "InProgress");
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(kstatus(&fake, "demo"), "Current");
     fake.user_applies(
         "demo",
@@ -1411,21 +1425,21 @@ async fn deployment_tools_see_when_a_change_is_done_and_when_it_never_will_be() 
     );
     while restarts(&fake).len() < 4 || !fake.all_are_ready() {
         assert_eq!(kstatus(&fake, "demo"), "InProgress");
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(kstatus(&fake, "demo"), "Current");
     fake.user_applies(
         "demo",
         json!({"mode": "multi-master", "broker": {"config": {"brokerId": 7}}}),
     );
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(kstatus(&fake, "demo"), "Failed");
     fake.user_applies("demo", dledger(json!({})));
     // The first look writes the default number of groups, which is another change.
     for _ in 0..2 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
     }
     assert_eq!(kstatus(&fake, "demo"), "Failed");
 }
@@ -1443,16 +1457,16 @@ async fn a_planned_roll_keeps_the_cluster_ready_and_writes_no_warning() {
         fake.user_applies("demo", next);
         let pods = fake.names("pods").len();
         while restarts(&fake).len() < pods || !fake.all_are_ready() {
-            look(&fake, &context, "demo").await.unwrap();
+            reconcile_once(&fake, &context, "demo").await.unwrap();
             let (truth, _, message) = condition(&fake, "demo", "Ready");
             assert_eq!(truth, "True", "{spec}: {message}");
             fake.tick();
         }
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(fake.state().warnings, [""; 0], "{spec}");
         // Without a planned restart, a pod that is away counts.
         fake.remove("pods", "demo-broker-0-0");
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         assert_eq!(condition(&fake, "demo", "Ready").0, "False");
     }
 }
@@ -1460,7 +1474,7 @@ async fn a_planned_roll_keeps_the_cluster_ready_and_writes_no_warning() {
 #[tokio::test]
 async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_name() {
     let (fake, context) = running(multi_master()).await;
-    let before = fake.essence();
+    let before = fake.normalized_objects();
     let pods = fake
         .names("pods")
         .into_iter()
@@ -1489,10 +1503,10 @@ async fn objects_without_an_owner_are_adopted_by_the_next_cluster_of_the_same_na
     copy["metadata"]["name"] = json!("my-copy");
     fake.insert("configmaps", copy);
     fake.user_applies("demo", multi_master());
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert!(fake.get("configmaps", "my-copy").is_some());
     fake.remove("configmaps", "my-copy");
-    assert_eq!(fake.essence(), before);
+    assert_eq!(fake.normalized_objects(), before);
     let now = fake
         .names("pods")
         .into_iter()
@@ -1507,9 +1521,9 @@ async fn a_hibernated_cluster_keeps_volumes_and_sizes_and_wakes_up_as_it_was() {
         let storage = json!({"size": "20Gi", "whenScaled": "Delete"});
         let spec = |sleeps: bool| json!({"mode": mode, "hibernated": sleeps, "broker": {"storage": storage}});
         let (fake, context) = running(spec(false)).await;
-        let before = fake.essence();
+        let before = fake.normalized_objects();
         fake.user_applies("demo", spec(true));
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(fake.names("pods"), [""; 0]);
         for name in fake.names("statefulsets") {
             let set = fake.get("statefulsets", &name).unwrap();
@@ -1528,8 +1542,8 @@ async fn a_hibernated_cluster_keeps_volumes_and_sizes_and_wakes_up_as_it_was() {
             json!(["the cluster is hibernated: no pod runs"])
         );
         fake.user_applies("demo", spec(false));
-        settle(&fake, &context, "demo").await;
-        assert_eq!(fake.essence(), before);
+        converge(&fake, &context, "demo").await;
+        assert_eq!(fake.normalized_objects(), before);
         assert_eq!(restarts(&fake), [""; 0]);
     }
 }
@@ -1542,7 +1556,7 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
         Some("n0")
     );
     fake.user_applies("demo", dledger(json!({"fenced": ["demo-broker-0-0"]})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let permission = |pod: &str| fake.state().values[pod]["brokerPermission"].clone();
     assert_eq!(permission("demo-broker-0-0"), "4");
     // It hands its leadership over, so the group still takes messages.
@@ -1552,7 +1566,7 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
     );
     // After a restart it is still fenced.
     fake.remove("pods", "demo-broker-0-0");
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(permission("demo-broker-0-0"), "4");
     assert_eq!(permission("demo-broker-0-1"), "6");
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
@@ -1561,12 +1575,12 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
         json!(["demo-broker-0-0 is fenced: it takes no new messages"])
     );
     fake.user_applies("demo", dledger(json!({})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(permission("demo-broker-0-0"), "6");
     assert_eq!(restarts(&fake), [""; 0]);
 }
 
-fn annotate(fake: &Fake, pod: &str, name: &str, value: &str) {
+fn annotate(fake: &FakeKube, pod: &str, name: &str, value: &str) {
     fake.edit("pods", pod, |pod| {
         pod["metadata"]["annotations"][name] = json!(value)
     });
@@ -1581,7 +1595,7 @@ async fn one_pod_is_restarted_on_request() {
         "rocketcluster.io/restart",
         "in-turn",
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
     // While a pod is unhealthy, this waits, unless the user wants it at once.
     fake.state()
@@ -1594,13 +1608,13 @@ async fn one_pod_is_restarted_on_request() {
         "in-turn",
     );
     for _ in 0..5 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake).len(), 1);
     annotate(&fake, "demo-broker-1-0", "rocketcluster.io/restart", "now");
     for _ in 0..5 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), ["demo-broker-1-0", "demo-broker-1-0"]);
@@ -1609,7 +1623,7 @@ async fn one_pod_is_restarted_on_request() {
 const REBUILD: &str = "rocketcluster.io/rebuild";
 
 /// The uid of each broker's volume claim.
-fn claims(fake: &Fake) -> BTreeMap<String, Value> {
+fn claims(fake: &FakeKube) -> BTreeMap<String, Value> {
     let uid = |name: String| {
         let claim = fake.get("persistentvolumeclaims", &name).unwrap();
         (name, claim["metadata"]["uid"].clone())
@@ -1624,22 +1638,22 @@ fn claims(fake: &Fake) -> BTreeMap<String, Value> {
 #[tokio::test]
 async fn a_copy_is_made_anew_once_whenever_the_operator_dies() {
     for (spec, when) in [
-        (with_slaves("2m-2s-sync"), Crash::Before),
-        (dledger(json!({})), Crash::After),
-        (dledger(json!({})), Crash::Before),
-        (with_slaves("2m-2s-sync"), Crash::After),
+        (with_slaves("2m-2s-sync"), CrashPoint::Before),
+        (dledger(json!({})), CrashPoint::After),
+        (dledger(json!({})), CrashPoint::Before),
+        (with_slaves("2m-2s-sync"), CrashPoint::After),
     ] {
         for call in 1..=5 {
             let (fake, context) = running(spec.clone()).await;
             let before = claims(&fake);
             annotate(&fake, "demo-broker-0-1", REBUILD, "true");
-            fake.crash_soon(call, when);
+            fake.crash_after(call, when);
             for _ in 0..3 {
-                let _ = look(&fake, &context, "demo").await;
+                let _ = reconcile_once(&fake, &context, "demo").await;
                 fake.tick();
             }
             fake.state().crash = None;
-            settle(&fake, &fake.context(), "demo").await;
+            converge(&fake, &fake.context(), "demo").await;
             let after = claims(&fake);
             let new: Vec<&String> = after
                 .iter()
@@ -1656,17 +1670,17 @@ async fn a_copy_is_made_anew_once_whenever_the_operator_dies() {
 
 #[tokio::test]
 async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
-    let copies = |fake: &Fake| {
+    let copies = |fake: &FakeKube| {
         let mut state = fake.state();
         state.lag.insert("demo-broker-0-2".to_owned(), 1 << 40);
     };
-    let nothing = |_: &Fake| {};
+    let nothing = |_: &FakeKube| {};
     let three = json!({"mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"replicasPerGroup": 3}});
     for (spec, pod, meanwhile, why) in [
         (
             multi_master(),
             "demo-broker-0-0",
-            &nothing as &dyn Fn(&Fake),
+            &nothing as &dyn Fn(&FakeKube),
             "it has the only copy of the messages of broker-0",
         ),
         (
@@ -1699,7 +1713,7 @@ async fn a_volume_that_others_need_is_kept_and_the_user_hears_why() {
         meanwhile(&fake);
         annotate(&fake, pod, REBUILD, "true");
         for _ in 0..5 {
-            look(&fake, &context, "demo").await.unwrap();
+            reconcile_once(&fake, &context, "demo").await.unwrap();
             fake.tick();
         }
         let (truth, reason, message) = condition(&fake, "demo", "Degraded");
@@ -1728,12 +1742,12 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
     spec["image"] = json!({"tag": "2.0"});
     fake.user_applies("demo", spec);
     for _ in 0..10 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), [""; 0]);
     annotate(&fake, "demo-broker-0-1", "rocketcluster.io/ignore", "true");
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
     assert_eq!(
         status["overrides"],
@@ -1741,23 +1755,23 @@ async fn a_roll_goes_on_in_spite_of_a_pod_that_the_user_gives_up() {
     );
     fake.tick();
     for _ in 0..10 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     // The new pod has no annotation, so it counts again.
     assert_eq!(restarts(&fake), ["demo-namesrv-0", "demo-broker-0-1"]);
     fake.state().silent.clear();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake).len(), 5);
 }
 
 #[tokio::test]
 async fn name_servers_learn_the_addresses_for_clients_outside() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let access = json!({"type": "NodePort", "firstPort": 30000, "host": "mq.example.org"});
     fake.user_applies("demo", json!({"mode": "multi-master", "access": access}));
     let context = fake.context();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let status = fake.get("rocketclusters", "demo").unwrap()["status"].take();
     assert_eq!(
         status["nameServers"]["externalAddress"],
@@ -1790,7 +1804,7 @@ async fn name_servers_learn_the_addresses_for_clients_outside() {
     assert_eq!(ports, [&json!(30028), &json!(30026), &json!(30030)]);
 
     fake.user_applies("demo", json!({"mode": "multi-master"}));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert!(fake.get("services", "demo-broker-1-0-external").is_none());
 }
 
@@ -1799,7 +1813,7 @@ fn sized(size: &str) -> Value {
 }
 
 /// The size of each broker's volume, and the uids of the pods.
-fn volumes(fake: &Fake) -> (Vec<String>, Vec<Value>) {
+fn volumes(fake: &FakeKube) -> (Vec<String>, Vec<Value>) {
     let brokers = ["demo-broker-0-0", "demo-broker-0-1"];
     let size = |pod: &&str| {
         let claim = fake
@@ -1817,7 +1831,7 @@ fn volumes(fake: &Fake) -> (Vec<String>, Vec<Value>) {
     )
 }
 
-fn template_size(fake: &Fake) -> Value {
+fn template_size(fake: &FakeKube) -> Value {
     let set = fake.get("statefulsets", "demo-broker-0").unwrap();
     set["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"].clone()
 }
@@ -1825,19 +1839,19 @@ fn template_size(fake: &Fake) -> Value {
 /// The operator dies before or after each of its calls, and the volumes grow anyway. No pod restarts.
 #[tokio::test]
 async fn volumes_grow_whenever_the_operator_dies() {
-    for when in [Crash::Before, Crash::After] {
+    for when in [CrashPoint::Before, CrashPoint::After] {
         for call in 1..=6 {
             let (fake, context) = running(sized("1Gi")).await;
             let (before, pods) = volumes(&fake);
             assert_eq!(before, ["1Gi", "1Gi"]);
             fake.user_applies("demo", sized("2Gi"));
-            fake.crash_soon(call, when);
+            fake.crash_after(call, when);
             for _ in 0..6 {
-                let _ = look(&fake, &context, "demo").await;
+                let _ = reconcile_once(&fake, &context, "demo").await;
                 fake.tick();
             }
             fake.state().crash = None;
-            settle(&fake, &fake.context(), "demo").await;
+            converge(&fake, &fake.context(), "demo").await;
             assert_eq!(
                 volumes(&fake),
                 (vec!["2Gi".to_owned(); 2], pods),
@@ -1855,7 +1869,7 @@ async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
     fake.state().no_growth = true;
     fake.user_applies("demo", sized("2Gi"));
     for _ in 0..4 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
@@ -1873,25 +1887,25 @@ async fn a_size_that_is_refused_is_named_and_can_be_lowered() {
         "1Gi"
     );
     fake.user_applies("demo", sized("1Gi"));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
 }
 
 #[tokio::test]
 async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
     let (fake, context) = running(multi_master()).await;
-    let before = fake.essence();
+    let before = fake.normalized_objects();
     let with = |console: Value| json!({"mode": "multi-master", "console": console});
     fake.user_applies("demo", with(json!({"ingress": {"host": "mq.example.org"}})));
-    settle(&fake, &context, "demo").await;
-    let told = |fake: &Fake| fake.get("rocketclusters", "demo").unwrap()["status"].clone();
+    converge(&fake, &context, "demo").await;
+    let told = |fake: &FakeKube| fake.get("rocketclusters", "demo").unwrap()["status"].clone();
     assert_eq!(
         told(&fake)["console"],
         json!({"ready": true, "address": "http://demo-console.shop.svc:8090/", "externalAddress": "http://mq.example.org/"})
     );
     assert_eq!(fake.names("ingresses"), ["demo-console"]);
 
-    let there = fake.essence();
+    let there = fake.normalized_objects();
     fake.edit("ingresses", "demo-console", |o| {
         o["spec"]["rules"][0]["host"] = json!("evil.example.org")
     });
@@ -1899,12 +1913,12 @@ async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
         o["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["--allow-changes"])
     });
     fake.remove("services", "demo-console");
-    settle(&fake, &context, "demo").await;
-    assert_eq!(fake.essence(), there);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(fake.normalized_objects(), there);
 
     fake.user_applies("demo", multi_master());
-    settle(&fake, &context, "demo").await;
-    assert_eq!(fake.essence(), before);
+    converge(&fake, &context, "demo").await;
+    assert_eq!(fake.normalized_objects(), before);
     assert_eq!(told(&fake)["console"], Value::Null);
     assert_eq!(restarts(&fake), [""; 0]);
 }
@@ -1913,9 +1927,9 @@ async fn a_console_comes_stays_as_it_is_and_goes_with_its_field() {
 async fn an_operator_with_the_permissions_of_an_older_chart_goes_on() {
     let (fake, context) = running(multi_master()).await;
     fake.state().forbidden = ["deployments", "ingresses"].into();
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.user_applies("demo", json!({"mode": "multi-master", "console": {}}));
-    let refused = look(&fake, &context, "demo").await.unwrap_err();
+    let refused = reconcile_once(&fake, &context, "demo").await.unwrap_err();
     assert!(refused.to_string().contains("may not list"), "{refused}");
 }
 
@@ -1929,7 +1943,7 @@ async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
         json!({"mode": "multi-master", "console": {"ingress": {}}, "broker": {"config": {"flushDiskType": "SYNC_FLUSH"}}}),
     );
     for _ in 0..20 {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
     assert_eq!(restarts(&fake), ["demo-broker-0-0", "demo-broker-1-0"]);
@@ -1940,6 +1954,6 @@ async fn an_ingress_that_is_refused_keeps_no_broker_from_its_restart() {
     );
     assert!(message.contains(refusal), "{message}");
     fake.state().refuses_ingresses = None;
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
 }

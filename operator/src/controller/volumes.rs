@@ -12,31 +12,34 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::build::{CLAIM, Component, LABEL_CLUSTER};
-use operator_core::plan::group::Group;
-use operator_core::plan::{Grow, Observed, Plan, Refusal, Restart, requested, wanted_pods};
+use operator_core::build::{CLAIM, ClusterComponent, LABEL_CLUSTER};
+use operator_core::plan::group::BrokerGroupState;
+use operator_core::plan::{
+    ObservedCluster, PodRestart, ReconcilePlan, RejectedChange, VolumeExpansion, desired_pods,
+    requested_size,
+};
 use operator_core::validate::size_bytes;
 use serde_json::json;
 
-use super::apply::{self, Attempt, Removal};
+use super::apply::{self, RemovalMode, RemovalOutcome};
 use super::reference;
-use crate::context::{Context, FIELD_MANAGER};
-use crate::error::{During, Error, is_conflict, is_not_found};
+use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::error::{Error, KubeResultExt, is_conflict, is_not_found};
 
 /// Kubernetes needs a moment to release the pods of a deleted StatefulSet.
-const RELEASE_LOOKS: u32 = 50;
-const RELEASE_PAUSE: Duration = Duration::from_millis(100);
+const RELEASE_POLL_ATTEMPTS: u32 = 50;
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A pod waits this long before its volume is looked at.
 const LOST_AFTER_SECONDS: i64 = 30;
 
 /// What is left to do.
 #[derive(Default)]
-pub(super) struct Left {
+pub(super) struct ExpansionProgress {
     pub(super) waiting: Option<String>,
-    pub(super) refusals: Vec<Refusal>,
+    pub(super) refusals: Vec<RejectedChange>,
 }
 
-fn api<K>(context: &Context, cluster: &RocketCluster) -> Api<K>
+fn api<K>(context: &ReconcileContext, cluster: &RocketCluster) -> Api<K>
 where
     K: kube::Resource<DynamicType = (), Scope = kube::core::NamespaceResourceScope>,
 {
@@ -44,12 +47,12 @@ where
 }
 
 /// Lets volumes grow that should be larger.
-pub(super) async fn grow(
-    context: &Context,
+pub(super) async fn expand(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    plan: &Plan,
-) -> Result<Left, Error> {
-    let mut left = Left::default();
+    plan: &ReconcilePlan,
+) -> Result<ExpansionProgress, Error> {
+    let mut left = ExpansionProgress::default();
     if plan.grow.is_empty() {
         return Ok(left);
     }
@@ -68,12 +71,12 @@ pub(super) async fn grow(
         };
         let mut all_grown = true;
         for claim in all.items.iter().filter(is_own) {
-            match enlarge(&claims, claim, step).await? {
-                Volume::Grown => continue,
-                Volume::Growing(why) => {
+            match expand_claim(&claims, claim, step).await? {
+                ExpansionState::Grown => continue,
+                ExpansionState::Growing(why) => {
                     left.waiting.get_or_insert(why);
                 }
-                Volume::Refused(why) => left.refusals.push(why),
+                ExpansionState::Refused(why) => left.refusals.push(why),
             }
             all_grown = false;
         }
@@ -83,7 +86,7 @@ pub(super) async fn grow(
         let set = plan.objects.stateful_sets.iter();
         let mut set = set.filter(|set| set.name_any() == step.stateful_set);
         if let Some(set) = set.next() {
-            remake(context, cluster, set, step).await?;
+            recreate_stateful_set(context, cluster, set, step).await?;
             left.waiting.get_or_insert_with(|| {
                 format!(
                     "Kubernetes has not seen the last change of {}",
@@ -95,25 +98,25 @@ pub(super) async fn grow(
     Ok(left)
 }
 
-enum Volume {
+enum ExpansionState {
     Grown,
     Growing(String),
-    Refused(Refusal),
+    Refused(RejectedChange),
 }
 
-async fn enlarge(
+async fn expand_claim(
     api: &Api<PersistentVolumeClaim>,
     claim: &PersistentVolumeClaim,
-    step: &Grow,
-) -> Result<Volume, Error> {
+    step: &VolumeExpansion,
+) -> Result<ExpansionState, Error> {
     let (name, wanted) = (claim.name_any(), size_bytes(&step.to));
     let status = claim.status.as_ref();
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage").cloned());
     let capacity = capacity.map(|size| size.0);
     if capacity.as_deref().and_then(size_bytes) >= wanted {
-        return Ok(Volume::Grown);
+        return Ok(ExpansionState::Grown);
     }
-    if requested(claim).as_deref().and_then(size_bytes) != wanted {
+    if requested_size(claim).as_deref().and_then(size_bytes) != wanted {
         let patch = json!({
             "metadata": {"uid": claim.uid()},
             "spec": {"resources": {"requests": {"storage": step.to}}},
@@ -126,7 +129,7 @@ async fn enlarge(
             // The claim was replaced meanwhile.
             Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(kube::Error::Api(said)) if matches!(said.code, 403 | 422) => {
-                return Ok(Volume::Refused(Refusal {
+                return Ok(ExpansionState::Refused(RejectedChange {
                     reason: "VolumeNotGrown",
                     message: format!(
                         "storage.size: {name} does not get {}: {}; it has {} and stays so until storage.size is one that Kubernetes accepts",
@@ -136,7 +139,10 @@ async fn enlarge(
             }
             Err(error) => return Err(error).during(|| format!("enlarge {name}")),
         }
-        return Ok(Volume::Growing(format!("{name} is growing to {}", step.to)));
+        return Ok(ExpansionState::Growing(format!(
+            "{name} is growing to {}",
+            step.to
+        )));
     }
     let conditions = status
         .into_iter()
@@ -149,7 +155,7 @@ async fn enlarge(
         .iter()
         .any(|(kind, _)| *kind == "FileSystemResizePending")
     {
-        return Ok(Volume::Grown);
+        return Ok(ExpansionState::Grown);
     }
     let why = told
         .iter()
@@ -157,18 +163,18 @@ async fn enlarge(
         .find(|m| !m.is_empty());
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     let has = capacity.as_deref().unwrap_or("less");
-    Ok(Volume::Growing(format!(
+    Ok(ExpansionState::Growing(format!(
         "{name} has {has} of {}{why}",
         step.to
     )))
 }
 
 /// Makes a StatefulSet again with other claim templates. Its pods and volumes stay.
-async fn remake(
-    context: &Context,
+async fn recreate_stateful_set(
+    context: &ReconcileContext,
     cluster: &RocketCluster,
     set: &StatefulSet,
-    step: &Grow,
+    step: &VolumeExpansion,
 ) -> Result<(), Error> {
     let (name, api) = (&step.stateful_set, api::<StatefulSet>(context, cluster));
     let without_pods = DeleteParams {
@@ -185,13 +191,13 @@ async fn remake(
         Err(error) if is_conflict(&error) => return Ok(()),
         Err(error) => return Err(error).during(|| format!("make StatefulSet {name} again")),
     }
-    for _ in 0..RELEASE_LOOKS {
+    for _ in 0..RELEASE_POLL_ATTEMPTS {
         let there = api.get_metadata_opt(name).await;
         let there = there.during(|| format!("read StatefulSet {name}"))?;
         if there.is_none_or(|meta| meta.uid().as_ref() != Some(&step.uid)) {
             break;
         }
-        tokio::time::sleep(RELEASE_PAUSE).await;
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
     let mut set = set.clone();
     if let Some(spec) = &mut set.spec {
@@ -204,7 +210,7 @@ async fn remake(
     tracing::info!(namespace = cluster.namespace(), note, "volumes have grown");
     let about = reference(cluster);
     context
-        .tell(&about, EventType::Normal, "VolumesGrown", "Grow", &note)
+        .record_event(&about, EventType::Normal, "VolumesGrown", "Grow", &note)
         .await;
     Ok(())
 }
@@ -212,10 +218,10 @@ async fn remake(
 /// Replaces the volume of a broker whose disk is gone, if its group has a master that is another broker. The new broker
 /// copies everything from there.
 pub(super) async fn replace_lost(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    plan: &Plan,
-    observed: &Observed,
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
 ) -> Result<(), Error> {
     let now = super::status::now().0.as_second();
     let waits: Vec<&str> = cluster
@@ -225,13 +231,13 @@ pub(super) async fn replace_lost(
         .filter(|wait| now - wait.since.0.as_second() >= LOST_AFTER_SECONDS)
         .map(|wait| wait.r#for.as_str())
         .collect();
-    for wanted in wanted_pods(&plan.cluster) {
+    for wanted in desired_pods(&plan.cluster) {
         let pod = observed.pod(&wanted.pod);
         let is_stuck = waits.contains(&wanted.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
-        if wanted.component != Component::Broker || !is_stuck {
+        if wanted.component != ClusterComponent::Broker || !is_stuck {
             continue;
         }
-        let group = Group::of(&plan.cluster, observed, wanted.group);
+        let group = BrokerGroupState::observe(&plan.cluster, observed, wanted.group);
         let has_other_master = group.master.as_ref().is_some_and(|m| {
             *m != wanted.pod
                 && observed
@@ -266,7 +272,7 @@ pub(super) async fn replace_lost(
         tracing::warn!(namespace = cluster.namespace(), note, "volume replaced");
         let about = reference(cluster);
         context
-            .tell(
+            .record_event(
                 &about,
                 EventType::Warning,
                 "VolumeReplaced",
@@ -283,19 +289,19 @@ pub(super) async fn replace_lost(
 /// Kubernetes keeps a deleted claim until its pod is gone. The pod has the request and goes last, so after a crash the
 /// next reconcile does the rest.
 pub(super) async fn rebuild(
-    context: &Context,
+    context: &ReconcileContext,
     cluster: &RocketCluster,
-    broker: &Restart,
+    broker: &PodRestart,
 ) -> Result<Option<String>, Error> {
     let name = format!("{CLAIM}-{}", broker.pod);
     let claims = api::<PersistentVolumeClaim>(context, cluster);
     let claim = claims.get_opt(&name).await;
     let claim = claim.during(|| format!("read {name}"))?;
     // The pod is still the same after the claim was read, so this is its claim, and not that of its successor.
-    match apply::remove_pod(context, cluster, broker, Attempt::Dry).await? {
-        Removal::Done => {}
-        Removal::Replaced => return Ok(None),
-        Removal::Refused(reason) => return Ok(Some(reason)),
+    match apply::remove_pod(context, cluster, broker, RemovalMode::Dry).await? {
+        RemovalOutcome::Done => {}
+        RemovalOutcome::Replaced => return Ok(None),
+        RemovalOutcome::Refused(reason) => return Ok(Some(reason)),
     }
     if let Some(claim) = claim {
         remove(&claims, &name, claim.uid()).await?;

@@ -3,33 +3,37 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use admin::Admin;
-use operator_core::plan::scaling::{Inventory, Topic};
+use admin::AdminClient;
+use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
 use protocol::body::{DataVersion, TopicConfig};
 
 /// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
-const MAX_REMEMBERED: usize = 1_000;
+const MAX_CACHE_ENTRIES: usize = 1_000;
 
 /// What was read last of each broker, with the versions of its tables. Unchanged tables are not read again.
 #[derive(Default)]
-pub(super) struct Inventories(Mutex<HashMap<String, (Versions, Arc<Inventory>)>>);
+pub(super) struct InventoryCache(Mutex<HashMap<String, (MetadataVersions, Arc<BrokerInventory>)>>);
 
 /// Versions of the topics and of the consumer groups.
-type Versions = (DataVersion, DataVersion);
+type MetadataVersions = (DataVersion, DataVersion);
 
-impl Inventories {
+impl InventoryCache {
     /// `None` if the broker does not answer.
-    pub(super) async fn of(&self, admin: &Admin, broker: &str) -> Option<Arc<Inventory>> {
+    pub(super) async fn fetch(
+        &self,
+        admin: &AdminClient,
+        broker: &str,
+    ) -> Option<Arc<BrokerInventory>> {
         let known = self.0.lock().ok()?.get(broker).cloned();
         let versions = known.as_ref().map(|(versions, _)| *versions);
-        let topics = admin.topics_of_users(broker, versions.map(|v| v.0));
+        let topics = admin.user_topics(broker, versions.map(|v| v.0));
         let topics = topics.await.ok()?;
         let groups = admin.changed_subscription_groups(broker, versions.map(|v| v.1));
         let groups = groups.await.ok()?;
         let mut inventory = match (&known, &topics, &groups) {
             (Some((_, known)), None, None) => return Some(Arc::clone(known)),
-            (Some((_, known)), ..) => Inventory::clone(known),
-            (None, ..) => Inventory::default(),
+            (Some((_, known)), ..) => BrokerInventory::clone(known),
+            (None, ..) => BrokerInventory::default(),
         };
         let mut versions = versions.unwrap_or_default();
         if let Some(table) = topics {
@@ -43,7 +47,7 @@ impl Inventories {
         }
         let inventory = Arc::new(inventory);
         let mut all = self.0.lock().ok()?;
-        if all.len() >= MAX_REMEMBERED {
+        if all.len() >= MAX_CACHE_ENTRIES {
             all.clear();
         }
         all.insert(broker.to_owned(), (versions, Arc::clone(&inventory)));
@@ -51,8 +55,8 @@ impl Inventories {
     }
 }
 
-fn topic(config: &TopicConfig) -> Topic {
-    Topic::new(config.writable_queues(), config.order, &config.attributes)
+fn topic(config: &TopicConfig) -> TopicSummary {
+    TopicSummary::new(config.writable_queues(), config.order, &config.attributes)
 }
 
 #[cfg(test)]
@@ -62,7 +66,7 @@ mod tests {
     #[test]
     fn what_counts_of_a_topic() {
         let mut fifo = TopicConfig::new("t", 4, 6);
-        let plain = Topic {
+        let plain = TopicSummary {
             write_queues: 4,
             ordered: false,
         };

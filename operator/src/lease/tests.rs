@@ -1,5 +1,5 @@
 use super::*;
-use crate::fixtures::Fake;
+use crate::fixtures::FakeKube;
 
 fn held_by(holder: &str, renewals: i64) -> LeaseSpec {
     LeaseSpec {
@@ -14,40 +14,55 @@ fn held_by(holder: &str, renewals: i64) -> LeaseSpec {
 fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
-    let mut watch = Watch::default();
+    let mut watch = LeaseObserver::default();
     // The time in the Lease is decades old, but it is not used.
-    assert_eq!(watch.next(&held_by("other", 1), "me", at(0)), Next::Wait);
-    assert_eq!(watch.next(&held_by("other", 1), "me", at(14)), Next::Wait);
+    assert_eq!(
+        watch.next(&held_by("other", 1), "me", at(0)),
+        LeaseAction::Wait
+    );
+    assert_eq!(
+        watch.next(&held_by("other", 1), "me", at(14)),
+        LeaseAction::Wait
+    );
     // The Lease was renewed, so the wait begins again.
-    assert_eq!(watch.next(&held_by("other", 2), "me", at(14)), Next::Wait);
-    assert_eq!(watch.next(&held_by("other", 2), "me", at(28)), Next::Wait);
-    assert_eq!(watch.next(&held_by("other", 2), "me", at(29)), Next::Take);
+    assert_eq!(
+        watch.next(&held_by("other", 2), "me", at(14)),
+        LeaseAction::Wait
+    );
+    assert_eq!(
+        watch.next(&held_by("other", 2), "me", at(28)),
+        LeaseAction::Wait
+    );
+    assert_eq!(
+        watch.next(&held_by("other", 2), "me", at(29)),
+        LeaseAction::Take
+    );
 }
 
 #[test]
 fn a_lease_that_is_ours_or_given_back_is_taken_at_once() {
-    let mut watch = Watch::default();
+    let mut watch = LeaseObserver::default();
     assert_eq!(
         watch.next(&held_by("me", 1), "me", Instant::now()),
-        Next::Take
+        LeaseAction::Take
     );
     assert_eq!(
         watch.next(&held_by("", 1), "me", Instant::now()),
-        Next::Take
+        LeaseAction::Take
     );
     assert_eq!(
         watch.next(&LeaseSpec::default(), "me", Instant::now()),
-        Next::Take
+        LeaseAction::Take
     );
 }
 
-fn elector(fake: &Fake, identity: &str) -> Elector {
-    Elector::new(fake.context().client.clone(), "shop", "operator", identity)
+fn elector(fake: &FakeKube, identity: &str) -> LeaderElector {
+    LeaderElector::new(fake.context().client.clone(), "shop", "operator", identity)
 }
 
 #[tokio::test]
 async fn one_leads_the_other_follows_when_it_is_given_back() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let (mut first, mut second) = (elector(&fake, "first"), elector(&fake, "second"));
     assert!(first.try_once().await);
     assert!(!second.try_once().await);
@@ -68,7 +83,7 @@ async fn one_leads_the_other_follows_when_it_is_given_back() {
 
 #[tokio::test]
 async fn work_ends_with_the_shutdown_and_the_lease_is_given_back() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
     let lost = elector(&fake, "first")
@@ -83,7 +98,7 @@ async fn work_ends_with_the_shutdown_and_the_lease_is_given_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_cannot_renew_stops() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let elector = elector(&fake, "first");
     let thief = fake.clone();
     let work = |term: CancellationToken| async move {

@@ -6,37 +6,39 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use store::{LogExtent, LogFiles};
+use store::{LogExtent, ReadOnlyCommitLog};
 
-use crate::manifest::{Manifest, Named, Object, Part, checksum, object_name, version};
+use crate::manifest::{
+    BackupManifest, BackupObject, CommitLogPart, NamedBackup, checksum, object_name, version,
+};
 use crate::plan::{MAX_PART, RECORD_HEADER_BYTES, new_parts, tail};
 use crate::prune::prune_from;
-use crate::{Error, Objects, Pruned};
+use crate::{BackupError, BackupRepository, PruneSummary};
 
 /// Number of parts of the log that are read and uploaded at once.
-pub(crate) const TRANSFERS: usize = 2;
+pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 /// Interval in which a running process looks for objects that somebody has moved or deleted.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// How often a backup begins again because retention deleted a file that it was about to read.
 const ATTEMPTS: usize = 10;
 /// Folders of the store that are saved besides the log. Queues and index are rebuilt from the log.
-const FOLDERS: [&str; 2] = ["config", "timers"];
+const STATE_DIRS: [&str; 2] = ["config", "timers"];
 /// This file is there while a broker uses the store.
-const IN_USE: &str = "abort";
+const IN_USE_FILE: &str = "abort";
 /// After this time a member of a dledger group has noted again how far its log is synced and committed.
 const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
 /// In the folder of a dledger log: how much of the log is contained in the files of topics, groups and users.
 const TABLES: &str = "tables";
 /// The folder of this file in a backup. In the store it has the name of the member.
-pub(crate) const OF_GROUP: &str = "dledger/";
+pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
 /// The store of a broker, which may be running.
 #[derive(Debug)]
-pub struct Source {
+pub struct BackupSource {
     root: PathBuf,
     commit_log: Option<PathBuf>,
     /// The newest backup, with its name.
-    last: Option<(String, Manifest)>,
+    last: Option<(String, BackupManifest)>,
     /// The last backup that contains what this process saved.
     own: Option<String>,
     /// When missing objects were last uploaded again.
@@ -45,7 +47,7 @@ pub struct Source {
 
 /// Result of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Created {
+pub struct BackupSummary {
     /// Time of the newest backup.
     pub time: i64,
     /// Bytes that were uploaded. If nothing has changed since the last backup, no new one is made, and these are only
@@ -61,7 +63,7 @@ pub struct Created {
 }
 
 /// What the store says about the log of the last backup.
-enum Continues {
+enum LogContinuity {
     /// The first so many parts are still the same.
     With(usize),
     /// Everything that was saved is deleted here.
@@ -72,7 +74,7 @@ enum Continues {
     Not,
 }
 
-impl Source {
+impl BackupSource {
     /// `root` is `storePathRootDir`. `commit_log` is `storePathCommitLog` or `storePathDLedgerCommitLog`, if it is set.
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
         Self {
@@ -85,7 +87,11 @@ impl Source {
     }
 
     /// Makes a backup. Uploads only what no earlier backup has.
-    pub async fn back_up(&mut self, to: &Objects, now_ms: i64) -> Result<Created, Error> {
+    pub async fn back_up(
+        &mut self,
+        to: &BackupRepository,
+        now_ms: i64,
+    ) -> Result<BackupSummary, BackupError> {
         if self.own.is_none() {
             // The user may have moved the backups of another log away.
             self.last = None;
@@ -100,7 +106,7 @@ impl Source {
                 return Ok(created);
             }
         }
-        Err(Error::Overtaken)
+        Err(BackupError::Overtaken)
     }
 
     /// Whether the newest backup is known to be one of this store.
@@ -111,26 +117,31 @@ impl Source {
     }
 
     /// Like [`crate::prune`], but only for backups that this store's log is known to continue.
-    pub async fn prune(&self, to: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned, Error> {
+    pub async fn prune(
+        &self,
+        to: &BackupRepository,
+        since_ms: i64,
+        now_ms: i64,
+    ) -> Result<PruneSummary, BackupError> {
         match &self.last {
             Some((_, last)) if self.wrote_newest() => {
                 prune_from(to, last.began.max(last.continuous_since), since_ms, now_ms).await
             }
-            _ => Ok(Pruned::default()),
+            _ => Ok(PruneSummary::default()),
         }
     }
 
     /// Gives the newest backup a name. Until `keep_until`, no [`crate::prune`] deletes it.
     pub async fn name(
         &self,
-        to: &Objects,
+        to: &BackupRepository,
         name: &str,
         id: &str,
         keep_until: Option<i64>,
-    ) -> Result<Named, Error> {
-        let none = || Error::None { url: to.url() };
+    ) -> Result<NamedBackup, BackupError> {
+        let none = || BackupError::None { url: to.url() };
         let (manifest, last) = self.last.as_ref().ok_or_else(none)?;
-        let named = Named {
+        let named = NamedBackup {
             manifest: manifest.clone(),
             time: last.time,
             bytes: last.objects().map(|(_, object)| object.length).sum(),
@@ -142,36 +153,40 @@ impl Source {
     }
 
     /// Returns `None` if a log file was deleted meanwhile.
-    async fn attempt(&mut self, to: &Objects, now_ms: i64) -> Result<Option<Created>, Error> {
+    async fn attempt(
+        &mut self,
+        to: &BackupRepository,
+        now_ms: i64,
+    ) -> Result<Option<BackupSummary>, BackupError> {
         let (root, commit_log) = (self.root.clone(), self.commit_log.clone());
         // The log is read after the offsets, so that it contains what they point to.
         let (log, files, extent) = blocking(move || {
-            let log = LogFiles::open(&root, commit_log.as_deref())?;
+            let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
             let (files, extent) = state(&root, &log)?;
-            Ok::<_, Error>((log, files, extent))
+            Ok::<_, BackupError>((log, files, extent))
         })
         .await?;
-        let none = Manifest::default();
+        let none = BackupManifest::default();
         let last = self.last.as_ref().map_or(&none, |(_, manifest)| manifest);
-        let mut next = Manifest {
-            version: version(log.is_of_group()),
-            dledger: log.is_of_group(),
+        let mut next = BackupManifest {
+            version: version(log.is_dledger()),
+            dledger: log.is_dledger(),
             // If the clock was set back, the newest backup must still be the last one.
             time: now_ms.max(last.time + 1),
-            ..Manifest::default()
+            ..BackupManifest::default()
         };
         let compared = match is_before(to, &log, &extent, last).await? {
-            true => Continues::Before,
+            true => LogContinuity::Before,
             false => {
                 let (log, extent, last) = (log.clone(), extent.clone(), last.clone());
-                blocking(move || continues(&log, &extent, &last)).await?
+                blocking(move || check_continuity(&log, &extent, &last)).await?
             }
         };
         let (keep, missed) = match compared {
-            Continues::With(keep) => (keep, None),
-            Continues::Before => {
+            LogContinuity::With(keep) => (keep, None),
+            LogContinuity::Before => {
                 self.own = None;
-                return Ok(Some(Created {
+                return Ok(Some(BackupSummary {
                     time: last.time,
                     uploaded: 0,
                     log: last.start()..last.end,
@@ -179,15 +194,15 @@ impl Source {
                     copied: Some(extent.range.end),
                 }));
             }
-            Continues::Behind if self.wrote_newest() || !to.has_conflict(last).await? => (
+            LogContinuity::Behind if self.wrote_newest() || !to.has_conflict(last).await? => (
                 0,
                 Some(last.end..extent.range.start).filter(|r| !r.is_empty()),
             ),
-            Continues::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
-            Continues::Behind | Continues::Not => {
+            LogContinuity::Not if has_same_start(to, &log, &extent, last).await? => (0, None),
+            LogContinuity::Behind | LogContinuity::Not => {
                 self.own = None;
                 to.mark_conflict(last).await?;
-                return Err(Error::OtherLog {
+                return Err(BackupError::OtherLog {
                     url: to.url(),
                     path: self.root.clone(),
                 });
@@ -209,8 +224,8 @@ impl Source {
         let mut uploaded = 0;
         for (path, bytes) in files {
             let object = match last.files.get(&path) {
-                Some(known) if known.is(&bytes) => known.clone(),
-                _ => Object::of(next.time, &bytes),
+                Some(known) if known.matches_content(&bytes) => known.clone(),
+                _ => BackupObject::of(next.time, &bytes),
             };
             let name = object_name(object.since, &path);
             if object.since == next.time || missing.contains(&name) {
@@ -233,7 +248,7 @@ impl Source {
             let Some(bytes) = blocking(move || log.read(size, range)).await? else {
                 return Ok(None);
             };
-            if !part.object.is(&bytes) {
+            if !part.object.matches_content(&bytes) {
                 return Err(to.damaged(&name, "missing, and the log has other data now"));
             }
             uploaded += part.object.length;
@@ -244,16 +259,16 @@ impl Source {
         }
         let parts = futures::stream::iter(new)
             .map(|range| upload(to, &log, size, range, next.time))
-            .buffered(TRANSFERS);
+            .buffered(CONCURRENT_TRANSFERS);
         let Some(parts) = parts
-            .try_collect::<Vec<Option<Part>>>()
+            .try_collect::<Vec<Option<CommitLogPart>>>()
             .await?
             .into_iter()
             .collect()
         else {
             return Ok(None);
         };
-        let parts: Vec<Part> = parts;
+        let parts: Vec<CommitLogPart> = parts;
         uploaded += parts.iter().map(|part| part.object.length).sum::<u64>();
         next.log = [&saved[..keep], &parts].concat();
         next.segment_size = size;
@@ -263,11 +278,11 @@ impl Source {
             return Ok(None);
         };
         next.tail = checksum(&end);
-        let same = Manifest {
+        let same = BackupManifest {
             time: last.time,
             ..next.clone()
         };
-        let created = |manifest: &Manifest, uploaded| Created {
+        let created = |manifest: &BackupManifest, uploaded| BackupSummary {
             time: manifest.time,
             uploaded,
             log: manifest.start()..manifest.end,
@@ -290,7 +305,10 @@ impl Source {
 }
 
 /// The objects of a backup that somebody has deleted, by their names.
-async fn missing(to: &Objects, last: &Manifest) -> Result<BTreeSet<String>, Error> {
+async fn missing(
+    to: &BackupRepository,
+    last: &BackupManifest,
+) -> Result<BTreeSet<String>, BackupError> {
     let mut missing: BTreeSet<String> = last.objects().map(|(name, _)| name).collect();
     if !missing.is_empty() {
         for name in to.list("objects", None).await? {
@@ -302,11 +320,11 @@ async fn missing(to: &Objects, last: &Manifest) -> Result<BTreeSet<String>, Erro
 
 /// Whether the log ends earlier than that of the last backup, and is the same up to there.
 async fn is_before(
-    to: &Objects,
-    log: &LogFiles,
+    to: &BackupRepository,
+    log: &ReadOnlyCommitLog,
     extent: &LogExtent,
-    last: &Manifest,
-) -> Result<bool, Error> {
+    last: &BackupManifest,
+) -> Result<bool, BackupError> {
     let (size, end) = (last.segment_size, extent.range.end);
     if end >= last.end || extent.range.is_empty() {
         return Ok(end < last.end);
@@ -323,7 +341,7 @@ async fn is_before(
     }
     let here = tail(extent.range.start.max(part.from), end, size);
     let within = here.start - part.from..here.end - part.from;
-    let saved = to.piece(&part.name(), within).await?;
+    let saved = to.get_range(&part.name(), within).await?;
     let log = log.clone();
     let bytes = blocking(move || log.read(size, here)).await?;
     Ok(bytes.is_some_and(|bytes| saved == bytes))
@@ -332,11 +350,11 @@ async fn is_before(
 /// Whether the log begins like that of the last backup, so that it was only truncated within its
 /// first part. That never happens to what is saved of a Raft log.
 async fn has_same_start(
-    to: &Objects,
-    log: &LogFiles,
+    to: &BackupRepository,
+    log: &ReadOnlyCommitLog,
     extent: &LogExtent,
-    last: &Manifest,
-) -> Result<bool, Error> {
+    last: &BackupManifest,
+) -> Result<bool, BackupError> {
     let size = last.segment_size;
     let first = last
         .log
@@ -346,46 +364,55 @@ async fn has_same_start(
         return Ok(false);
     };
     let length = RECORD_HEADER_BYTES.min(part.object.length);
-    let saved = to.piece(&part.name(), 0..length).await?;
+    let saved = to.get_range(&part.name(), 0..length).await?;
     let (log, head) = (log.clone(), part.from..part.from + length);
     let bytes = blocking(move || log.read(size, head)).await?;
     Ok(bytes.is_some_and(|bytes| saved == bytes))
 }
 
 /// Compares the log of the last backup with the store.
-fn continues(log: &LogFiles, extent: &LogExtent, last: &Manifest) -> Result<Continues, Error> {
+fn check_continuity(
+    log: &ReadOnlyCommitLog,
+    extent: &LogExtent,
+    last: &BackupManifest,
+) -> Result<LogContinuity, BackupError> {
     if last.log.is_empty() {
-        return Ok(Continues::With(0));
+        return Ok(LogContinuity::With(0));
     }
     let size = last.segment_size;
     if extent.segment_size != size {
-        return Ok(Continues::Not);
+        return Ok(LogContinuity::Not);
     }
     match log.read(size, tail(last.start(), last.end, size))? {
         Some(bytes) if checksum(&bytes) == last.tail => {
-            return Ok(Continues::With(last.log.len()));
+            return Ok(LogContinuity::With(last.log.len()));
         }
-        None if extent.range.start >= last.end => return Ok(Continues::Behind),
+        None if extent.range.start >= last.end => return Ok(LogContinuity::Behind),
         _ => {}
     }
     // The end of the log was cut off, for example on a slave whose master did not have it.
     for (at, part) in last.log.iter().enumerate().rev() {
         match log.read(size, part.range())? {
-            Some(bytes) if part.object.is(&bytes) => return Ok(Continues::With(at + 1)),
+            Some(bytes) if part.object.matches_content(&bytes) => {
+                return Ok(LogContinuity::With(at + 1));
+            }
             Some(_) => {}
             None => break,
         }
     }
-    Ok(Continues::Not)
+    Ok(LogContinuity::Not)
 }
 
 /// Reads all small files, and how much of the log can be saved.
 ///
 /// In a dledger group, the tables of topics, groups and users follow from the log. So the log must contain all of their
 /// changes, and they must be those that [`TABLES`] describes.
-fn state(root: &Path, log: &LogFiles) -> Result<(BTreeMap<String, Vec<u8>>, LogExtent), Error> {
-    let path = log.folder().join(TABLES);
-    let tables = || match log.is_of_group() {
+fn state(
+    root: &Path,
+    log: &ReadOnlyCommitLog,
+) -> Result<(BTreeMap<String, Vec<u8>>, LogExtent), BackupError> {
+    let path = log.dir().join(TABLES);
+    let tables = || match log.is_dledger() {
         true => read(&path),
         false => Ok(None),
     };
@@ -394,13 +421,13 @@ fn state(root: &Path, log: &LogFiles) -> Result<(BTreeMap<String, Vec<u8>>, LogE
         let mut files = BTreeMap::new();
         add_files(root, &mut files)?;
         // A member says once a second how far its log can be saved. The log must contain what the files count as done.
-        if log.is_of_group() && root.join(IN_USE).exists() {
+        if log.is_dledger() && root.join(IN_USE_FILE).exists() {
             std::thread::sleep(POSITION_IS_NEW);
         }
         let extent = log.extent(before.as_deref().map_or(0, end_of))?;
         let after = tables()?;
         if after == before || attempt == ATTEMPTS {
-            files.extend(after.map(|bytes| (format!("{OF_GROUP}{TABLES}"), bytes)));
+            files.extend(after.map(|bytes| (format!("{DLEDGER_DIR}{TABLES}"), bytes)));
             return Ok((files, extent));
         }
         before = after;
@@ -415,18 +442,18 @@ fn end_of(tables: &[u8]) -> u64 {
 }
 
 /// Adds the content of all small files, by their path in the store's folder.
-fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), Error> {
-    for folder in FOLDERS {
+fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), BackupError> {
+    for folder in STATE_DIRS {
         let path = root.join(folder);
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(Error::io("list", path)(e)),
+            Err(e) => return Err(BackupError::io("list", path)(e)),
         };
         let names = entries.map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()));
         let mut names: Vec<String> = names
             .collect::<io::Result<_>>()
-            .map_err(Error::io("list", &path))?;
+            .map_err(BackupError::io("list", &path))?;
         // The progress of the timers must not be newer than their index. Its file is called `newest`.
         names.sort_unstable_by_key(|name| name != "newest");
         // `.bak` is the last content of a file, `.tmp` an unfinished one, and `synced` the progress for a power cut.
@@ -447,7 +474,7 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), E
 }
 
 /// Reads a file. Returns `None` if the broker deleted it meanwhile, or if it is a folder.
-fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e)
@@ -458,7 +485,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
         {
             Ok(None)
         }
-        Err(e) => Err(Error::io("read", path)(e)),
+        Err(e) => Err(BackupError::io("read", path)(e)),
     }
 }
 
@@ -472,21 +499,21 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Uploads a part of the log. Returns `None` if its file was deleted.
 async fn upload(
-    to: &Objects,
-    log: &LogFiles,
+    to: &BackupRepository,
+    log: &ReadOnlyCommitLog,
     segment_size: u64,
     range: Range<u64>,
     time: i64,
-) -> Result<Option<Part>, Error> {
+) -> Result<Option<CommitLogPart>, BackupError> {
     let (log, from) = (log.clone(), range.start);
     let read = blocking(move || {
         let bytes = log.read(segment_size, range)?;
-        Ok::<_, Error>(bytes.map(|bytes| (Object::of(time, &bytes), bytes)))
+        Ok::<_, BackupError>(bytes.map(|bytes| (BackupObject::of(time, &bytes), bytes)))
     });
     let Some((object, bytes)) = read.await? else {
         return Ok(None);
     };
-    let part = Part { from, object };
+    let part = CommitLogPart { from, object };
     to.put(&part.name(), bytes).await?;
     Ok(Some(part))
 }

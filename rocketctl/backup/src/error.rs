@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 /// Every message says what to do, or names the object or file.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum BackupError {
     #[error("{url} is not a folder, and not an address like s3://bucket/folder or file:///folder")]
     Url { url: String },
     #[error("{url}: {text}")]
@@ -48,10 +48,10 @@ pub enum Error {
         source: io::Error,
     },
     #[error(transparent)]
-    Store(#[from] store::Error),
+    Store(#[from] store::StoreError),
 }
 
-impl Error {
+impl BackupError {
     pub(crate) fn io(
         what: &'static str,
         path: impl Into<PathBuf>,

@@ -4,8 +4,8 @@
 //! written once and never changed:
 //!
 //! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups, offsets and timers
-//! - `backups/<time>-<checksum>`: the [`Manifest`], which lists all objects that belong to the backup made at this time
-//! - `named/<name>`: a [`Named`], which keeps one backup longer than others
+//! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to the backup made at this time
+//! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
 //! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
 //!
 //! The manifest is written last, so a backup is either whole or does not exist. A later backup uses the objects of the
@@ -21,9 +21,11 @@ pub mod plan;
 mod prune;
 mod restore;
 
-pub use create::{Created, Source};
-pub use error::Error;
-pub use manifest::{Manifest, Named, Object};
-pub use objects::Objects;
-pub use prune::{Pruned, prune};
-pub use restore::{Point, Restored, Verified, has_store, list, most_complete, restore, verify};
+pub use create::{BackupSource, BackupSummary};
+pub use error::BackupError;
+pub use manifest::{BackupManifest, BackupObject, NamedBackup};
+pub use objects::BackupRepository;
+pub use prune::{PruneSummary, prune};
+pub use restore::{
+    RestorePoint, RestoreSummary, VerifySummary, has_store, list, most_complete, restore, verify,
+};

@@ -15,7 +15,7 @@ pub(crate) fn version(of_group: bool) -> u32 {
 /// What belongs to one backup, as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Manifest {
+pub struct BackupManifest {
     pub version: u32,
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The files in `files` were
     /// read after this time, and the log after them.
@@ -39,9 +39,9 @@ pub struct Manifest {
     /// one.
     pub tail: String,
     /// The CommitLog, in order and without gaps. No part is in two files.
-    pub log: Vec<Part>,
+    pub log: Vec<CommitLogPart>,
     /// The other files, by their path in the store's folder.
-    pub files: BTreeMap<String, Object>,
+    pub files: BTreeMap<String, BackupObject>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it")]
@@ -52,7 +52,7 @@ fn is_zero(time: &i64) -> bool {
 /// A backup that has a name, so that it can be kept longer than others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Named {
+pub struct NamedBackup {
     /// Name of the manifest's object.
     pub(crate) manifest: String,
     /// When the backup began, in milliseconds since 1970.
@@ -67,22 +67,22 @@ pub struct Named {
 
 /// A part of the CommitLog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct CommitLogPart {
     /// Position of its first byte.
     pub from: u64,
     #[serde(flatten)]
-    pub object: Object,
+    pub object: BackupObject,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Object {
+pub struct BackupObject {
     /// The time of the backup that uploaded it.
     pub since: i64,
     pub length: u64,
     pub sha256: String,
 }
 
-impl Object {
+impl BackupObject {
     pub(crate) fn of(since: i64, bytes: &[u8]) -> Self {
         Self {
             since,
@@ -92,12 +92,12 @@ impl Object {
     }
 
     /// Whether it has this content.
-    pub(crate) fn is(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn matches_content(&self, bytes: &[u8]) -> bool {
         self.length == bytes.len() as u64 && self.sha256 == checksum(bytes)
     }
 }
 
-impl Part {
+impl CommitLogPart {
     pub(crate) fn range(&self) -> Range<u64> {
         self.from..self.from + self.object.length
     }
@@ -117,14 +117,14 @@ pub(crate) fn since(name: &str) -> Option<i64> {
     time.parse().ok()
 }
 
-impl Manifest {
+impl BackupManifest {
     /// The first position of the log.
     pub fn start(&self) -> u64 {
         self.log.first().map_or(self.end, |part| part.from)
     }
 
     /// All objects that belong to the backup, with their names.
-    pub fn objects(&self) -> impl Iterator<Item = (String, &Object)> {
+    pub fn objects(&self) -> impl Iterator<Item = (String, &BackupObject)> {
         let log = self.log.iter().map(|part| (part.name(), &part.object));
         let files = self.files.iter();
         log.chain(files.map(|(path, object)| (object_name(object.since, path), object)))

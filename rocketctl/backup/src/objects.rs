@@ -11,8 +11,8 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 
-use crate::Error;
-use crate::manifest::{Manifest, Named, Object};
+use crate::BackupError;
+use crate::manifest::{BackupManifest, BackupObject, NamedBackup};
 
 /// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -25,44 +25,44 @@ const MISSING: &str = "missing";
 
 /// A folder in an object store.
 #[derive(Clone, Debug)]
-pub struct Objects {
+pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
     folder: Path,
     url: String,
 }
 
-impl Objects {
+impl BackupRepository {
     /// `url` is `s3://bucket/folder`, `file:///folder` or a path. Region, endpoint and credentials of S3 come from the
     /// environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL`
     /// and the variables of web identities and containers.
-    pub fn open(url: &str) -> Result<Self, Error> {
-        let unknown = || Error::Url {
+    pub fn open(url: &str) -> Result<Self, BackupError> {
+        let unknown = || BackupError::Url {
             url: url.to_owned(),
         };
-        let failed = |error: object_store::Error| Error::Objects {
+        let failed = |error: object_store::Error| BackupError::Objects {
             url: url.to_owned(),
             text: reason(&error),
         };
         if let Some(rest) = url.strip_prefix("s3://") {
             let (_, folder) = rest.split_once('/').unwrap_or((rest, ""));
             let store = s3(url).build().map_err(failed)?;
-            return Ok(Self::within(Arc::new(store), folder, url));
+            return Ok(Self::from_store(Arc::new(store), folder, url));
         }
         let path = local(url).ok_or_else(unknown)?;
         let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?;
-        Ok(Self::within(Arc::new(store.with_fsync(true)), "", url))
+        Ok(Self::from_store(Arc::new(store.with_fsync(true)), "", url))
     }
 
     /// The same for a place that may not exist yet.
-    pub fn create(url: &str) -> Result<Self, Error> {
+    pub fn create(url: &str) -> Result<Self, BackupError> {
         if let Some(path) = local(url) {
-            std::fs::create_dir_all(&path).map_err(Error::io("create", path))?;
+            std::fs::create_dir_all(&path).map_err(BackupError::io("create", path))?;
         }
         Self::open(url)
     }
 
     /// A folder of any object store. `url` is its name in errors.
-    pub fn within(store: Arc<dyn ObjectStore>, folder: &str, url: &str) -> Self {
+    pub fn from_store(store: Arc<dyn ObjectStore>, folder: &str, url: &str) -> Self {
         Self {
             store,
             folder: Path::from(folder),
@@ -71,7 +71,7 @@ impl Objects {
     }
 
     /// The folders directly below this one, by their names.
-    pub async fn folders(&self) -> Result<BTreeMap<String, Self>, Error> {
+    pub async fn subdirectories(&self) -> Result<BTreeMap<String, Self>, BackupError> {
         let listed = self.store.list_with_delimiter(Some(&self.folder)).await;
         let listed = listed.map_err(|e| self.failed(&e))?;
         let below = |folder: Path| {
@@ -96,51 +96,51 @@ impl Objects {
             .fold(self.folder.clone(), |path, part| path.join(part))
     }
 
-    fn failed(&self, error: &object_store::Error) -> Error {
-        Error::Objects {
+    fn failed(&self, error: &object_store::Error) -> BackupError {
+        BackupError::Objects {
             url: self.url(),
             text: reason(error),
         }
     }
 
-    pub(crate) fn damaged(&self, name: &str, what: &'static str) -> Error {
-        Error::Damaged {
+    pub(crate) fn damaged(&self, name: &str, what: &'static str) -> BackupError {
+        BackupError::Damaged {
             url: self.url(),
             name: name.to_owned(),
             what,
         }
     }
 
-    pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+    pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         let path = self.path(name);
         let put = self.store.put(&path, Bytes::from(bytes).into());
         put.await.map(drop).map_err(|e| self.failed(&e))
     }
 
     /// The object, or `None` if there is none.
-    async fn find(&self, name: &str) -> Result<Option<Bytes>, Error> {
+    async fn find(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
         match self.get(name).await {
             Ok(bytes) => Ok(Some(bytes)),
-            Err(Error::Damaged { what: MISSING, .. }) => Ok(None),
+            Err(BackupError::Damaged { what: MISSING, .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Records that a store with another log was refused after this backup. Once retention has
     /// deleted the start of that log, the two can no longer be compared.
-    pub(crate) async fn mark_conflict(&self, newest: &Manifest) -> Result<(), Error> {
+    pub(crate) async fn mark_conflict(&self, newest: &BackupManifest) -> Result<(), BackupError> {
         if !self.has_conflict(newest).await? {
             self.put(&conflict_marker(newest), Vec::new()).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn has_conflict(&self, newest: &Manifest) -> Result<bool, Error> {
+    pub(crate) async fn has_conflict(&self, newest: &BackupManifest) -> Result<bool, BackupError> {
         Ok(self.find(&conflict_marker(newest)).await?.is_some())
     }
 
     /// The backup with this name.
-    pub async fn named(&self, name: &str) -> Result<Option<Named>, Error> {
+    pub async fn named(&self, name: &str) -> Result<Option<NamedBackup>, BackupError> {
         let object = format!("{NAMED}/{name}");
         let Some(bytes) = self.find(&object).await? else {
             return Ok(None);
@@ -151,20 +151,24 @@ impl Objects {
             .map_err(|_| self.damaged(&object, "damaged"))
     }
 
-    pub(crate) async fn put_named(&self, name: &str, named: &Named) -> Result<(), Error> {
+    pub(crate) async fn put_named(
+        &self,
+        name: &str,
+        named: &NamedBackup,
+    ) -> Result<(), BackupError> {
         let bytes = serde_json::to_vec(named).unwrap_or_default();
         self.put(&format!("{NAMED}/{name}"), bytes).await
     }
 
     /// The names of all backups that have one.
-    pub(crate) async fn names(&self) -> Result<Vec<String>, Error> {
+    pub(crate) async fn names(&self) -> Result<Vec<String>, BackupError> {
         let names = self.list(NAMED, None).await?.into_iter();
         let name = |object: String| Some(object.strip_prefix(NAMED)?.trim_matches('/').to_owned());
         Ok(names.filter_map(name).collect())
     }
 
     /// The names of backups, by the times of the backups.
-    pub async fn names_by_time(&self) -> Result<BTreeMap<i64, Vec<String>>, Error> {
+    pub async fn names_by_time(&self) -> Result<BTreeMap<i64, Vec<String>>, BackupError> {
         let mut by_time = BTreeMap::<i64, Vec<String>>::new();
         for name in self.names().await? {
             if let Some(named) = self.named(&name).await? {
@@ -175,11 +179,11 @@ impl Objects {
     }
 
     /// Takes a name from its backup. [`crate::prune`] then treats it like all others.
-    pub async fn forget(&self, name: &str) -> Result<(), Error> {
+    pub async fn remove_name(&self, name: &str) -> Result<(), BackupError> {
         self.delete(&format!("{NAMED}/{name}")).await
     }
 
-    async fn get(&self, name: &str) -> Result<Bytes, Error> {
+    async fn get(&self, name: &str) -> Result<Bytes, BackupError> {
         let got = async { self.store.get(&self.path(name)).await?.bytes().await };
         got.await.map_err(|error| match error {
             object_store::Error::NotFound { .. } => self.damaged(name, MISSING),
@@ -188,27 +192,35 @@ impl Objects {
     }
 
     /// Reads an object, which must have the right content.
-    pub(crate) async fn read(&self, name: &str, object: &Object) -> Result<Bytes, Error> {
+    pub(crate) async fn read(
+        &self,
+        name: &str,
+        object: &BackupObject,
+    ) -> Result<Bytes, BackupError> {
         let bytes = self.get(name).await?;
-        match object.is(&bytes) {
+        match object.matches_content(&bytes) {
             true => Ok(bytes),
             false => Err(self.damaged(name, "damaged")),
         }
     }
 
     /// Reads some bytes of an object. They are not checked.
-    pub(crate) async fn piece(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+    pub(crate) async fn get_range(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Bytes, BackupError> {
         let got = self.store.get_range(&self.path(name), range).await;
         got.map_err(|error| self.failed(&error))
     }
 
-    pub(crate) async fn manifest(&self, name: &str) -> Result<Manifest, Error> {
+    pub(crate) async fn manifest(&self, name: &str) -> Result<BackupManifest, BackupError> {
         let bytes = self.get(name).await?;
-        let manifest = Manifest::decode(name, &bytes);
+        let manifest = BackupManifest::decode(name, &bytes);
         manifest.ok_or_else(|| self.damaged(name, "damaged, or of a newer version"))
     }
 
-    pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
         match self.store.delete(&self.path(name)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed(&error)),
@@ -220,7 +232,7 @@ impl Objects {
         &self,
         folder: &str,
         after: Option<&str>,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<String>, BackupError> {
         let prefix = self.path(folder);
         let found = match after {
             Some(after) => self
@@ -247,14 +259,14 @@ impl Objects {
     }
 
     /// The names of all manifests, sorted by time.
-    pub(crate) async fn manifests(&self, after: Option<&str>) -> Result<Vec<String>, Error> {
+    pub(crate) async fn manifests(&self, after: Option<&str>) -> Result<Vec<String>, BackupError> {
         let mut names = self.list("backups", after).await?;
-        names.retain(|name| Manifest::time_of(name).is_some());
+        names.retain(|name| BackupManifest::time_of(name).is_some());
         Ok(names)
     }
 }
 
-fn conflict_marker(newest: &Manifest) -> String {
+fn conflict_marker(newest: &BackupManifest) -> String {
     format!("conflicts/{:015}", newest.time)
 }
 

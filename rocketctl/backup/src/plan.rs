@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use crate::manifest::{Manifest, Part, object_name, since};
+use crate::manifest::{BackupManifest, CommitLogPart, object_name, since};
 
 /// Largest part of the CommitLog in one object. Two are in memory at once.
 pub const MAX_PART: u64 = 64 << 20;
@@ -35,7 +35,7 @@ fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
 /// A part at the end that is not full is uploaded again together with the new bytes, if they fill it or are more than half
 /// as long. So there are never many small parts, and a full one is final.
 pub fn new_parts(
-    saved: &[Part],
+    saved: &[CommitLogPart],
     start: u64,
     end: u64,
     segment_size: u64,
@@ -85,8 +85,8 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Candidate {
-    /// [`Manifest::began`] of its log.
+pub struct RestoreCandidate {
+    /// [`BackupManifest::began`] of its log.
     pub began: i64,
     /// The end of its log.
     pub end: u64,
@@ -97,7 +97,7 @@ pub struct Candidate {
 /// Chooses between the backups of all brokers of a group: the one with most of the log, and then with the newest offsets.
 /// Positions in the log mean the same in all of them, except for a broker that is gone since the group began with another
 /// log.
-pub fn most_complete(candidates: &[Candidate]) -> Option<usize> {
+pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
     let began = candidates.iter().map(|one| one.began).max()?;
     let all = candidates.iter().enumerate();
     let current = all.filter(|(_, one)| one.began == began || one.time >= began);
@@ -113,10 +113,13 @@ pub fn most_complete(candidates: &[Candidate]) -> Option<usize> {
 /// `oldest` does not use is not used by any later backup.
 pub fn unused<'a>(
     names: impl Iterator<Item = &'a str>,
-    oldest: &Manifest,
-    kept: &[Manifest],
+    oldest: &BackupManifest,
+    kept: &[BackupManifest],
 ) -> Vec<&'a str> {
-    let used = kept.iter().chain([oldest]).flat_map(Manifest::objects);
+    let used = kept
+        .iter()
+        .chain([oldest])
+        .flat_map(BackupManifest::objects);
     let used: HashSet<String> = used.map(|(name, _)| name).collect();
     let is_unused =
         |name: &&str| since(name).is_some_and(|time| time < oldest.time) && !used.contains(*name);
@@ -138,7 +141,7 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
 }
 
 /// The name of the object with this file of the store.
-pub(crate) fn file_name(manifest: &Manifest, path: &str) -> Option<String> {
+pub(crate) fn file_name(manifest: &BackupManifest, path: &str) -> Option<String> {
     let object = manifest.files.get(path)?;
     Some(object_name(object.since, path))
 }
@@ -146,12 +149,12 @@ pub(crate) fn file_name(manifest: &Manifest, path: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::Object;
+    use crate::manifest::BackupObject;
 
-    fn part(range: Range<u64>, since: i64) -> Part {
-        Part {
+    fn part(range: Range<u64>, since: i64) -> CommitLogPart {
+        CommitLogPart {
             from: range.start,
-            object: Object {
+            object: BackupObject {
                 since,
                 length: range.end - range.start,
                 sha256: String::new(),
@@ -164,7 +167,7 @@ mod tests {
         const SEGMENT: u64 = 1_000;
         const PART: u64 = 400;
         for step in [1, 7, 130, 999, 2_500] {
-            let (mut parts, mut uploaded, mut end) = (Vec::<Part>::new(), 0, 0);
+            let (mut parts, mut uploaded, mut end) = (Vec::<CommitLogPart>::new(), 0, 0);
             for round in 1.. {
                 end += step;
                 let (keep, ranges) = new_parts(&parts, 0, end, SEGMENT, PART);
@@ -213,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_longest_log_of_a_group_wins_unless_the_group_has_begun_again_since() {
-        let of = |began, end, time| Candidate { began, end, time };
+        let of = |began, end, time| RestoreCandidate { began, end, time };
         assert_eq!(most_complete(&[]), None);
         assert_eq!(
             most_complete(&[of(0, 5, 9), of(0, 7, 3), of(0, 7, 4)]),
@@ -227,10 +230,10 @@ mod tests {
 
     #[test]
     fn only_objects_that_no_remaining_backup_uses_are_deleted() {
-        let oldest = Manifest {
+        let oldest = BackupManifest {
             time: 20,
             log: vec![part(0..5, 10), part(5..9, 20)],
-            ..Manifest::default()
+            ..BackupManifest::default()
         };
         let kept = [
             oldest.log[0].name(),
@@ -241,10 +244,10 @@ mod tests {
         let gone = [part(0..2, 9).name(), object_name(19, "config/topics.json")];
         let names = kept.iter().chain(&gone).map(String::as_str);
         assert_eq!(unused(names, &oldest, &[]), gone);
-        let older = Manifest {
+        let older = BackupManifest {
             time: 9,
             log: vec![part(0..2, 9)],
-            ..Manifest::default()
+            ..BackupManifest::default()
         };
         let names = kept.iter().chain(&gone).map(String::as_str);
         assert_eq!(unused(names, &oldest, &[older]), gone[1..]);

@@ -1,45 +1,49 @@
 use std::collections::BTreeSet;
 
-use crate::manifest::{Manifest, since};
-use crate::{Error, Objects, plan};
+use crate::manifest::{BackupManifest, since};
+use crate::{BackupError, BackupRepository, plan};
 
 /// Result of [`prune`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneSummary {
     pub backups: usize,
     pub objects: usize,
 }
 
 /// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they use. Backups with a name
 /// remain until their own time is over.
-pub async fn prune(from: &Objects, since_ms: i64, now_ms: i64) -> Result<Pruned, Error> {
+pub async fn prune(
+    from: &BackupRepository,
+    since_ms: i64,
+    now_ms: i64,
+) -> Result<PruneSummary, BackupError> {
     prune_from(from, 0, since_ms, now_ms).await
 }
 
 /// The same, but backups and objects from before `first_ms` are left alone.
 pub(crate) async fn prune_from(
-    from: &Objects,
+    from: &BackupRepository,
     first_ms: i64,
     since_ms: i64,
     now_ms: i64,
-) -> Result<Pruned, Error> {
+) -> Result<PruneSummary, BackupError> {
     let mut named = BTreeSet::new();
     for name in from.names().await? {
         match from.named(&name).await? {
             Some(one) if one.keep_until.is_some_and(|until| until < now_ms) => {
-                from.forget(&name).await?;
+                from.remove_name(&name).await?;
             }
             one => named.extend(one.map(|one| one.manifest)),
         }
     }
     let mut names = from.manifests(None).await?;
-    names.retain(|name| Manifest::time_of(name) >= Some(first_ms));
+    names.retain(|name| BackupManifest::time_of(name) >= Some(first_ms));
     let times: Vec<i64> = names
         .iter()
-        .filter_map(|name| Manifest::time_of(name))
+        .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     let Some((oldest, _)) = plan::choose(&times, Some(since_ms)) else {
-        return Ok(Pruned::default());
+        return Ok(PruneSummary::default());
     };
     let remains = from.manifest(&names[oldest]).await?;
     let (kept, old): (Vec<&String>, Vec<&String>) = names[..oldest]
@@ -59,7 +63,7 @@ pub(crate) async fn prune_from(
     for name in &unused {
         from.delete(name).await?;
     }
-    Ok(Pruned {
+    Ok(PruneSummary {
         backups: old.len(),
         objects: unused.len(),
     })

@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::create::{OF_GROUP, TRANSFERS};
-use crate::manifest::{Manifest, Part};
+use crate::create::{CONCURRENT_TRANSFERS, DLEDGER_DIR};
+use crate::manifest::{BackupManifest, CommitLogPart};
 use crate::plan::{self, add_rows};
-use crate::{Error, Objects};
+use crate::{BackupError, BackupRepository};
 
 /// Everything is first written here, so that no broker can start with a part of it.
-const UNFINISHED: &str = "restoring";
+const STAGING_DIR: &str = "restoring";
 /// Files with the tables of topics and consumer groups, and the name of the table.
-const TABLES: [(&str, &str); 2] = [
+const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// This folder replaces [`UNFINISHED`] when everything in it is complete, but not yet in its place.
+/// This folder replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its place.
 const COMPLETE: &str = "restored";
 
 /// What to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Point {
+pub enum RestorePoint {
     /// The newest backup.
     Newest,
     /// The state of this time, in milliseconds since 1970.
@@ -33,7 +33,7 @@ pub enum Point {
     Name(String),
 }
 
-impl From<Option<i64>> for Point {
+impl From<Option<i64>> for RestorePoint {
     fn from(time: Option<i64>) -> Self {
         time.map_or(Self::Newest, Self::Time)
     }
@@ -41,7 +41,7 @@ impl From<Option<i64>> for Point {
 
 /// Result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// Time of the topics, consumer groups and consumer offsets.
     pub state_time: i64,
     /// Position in the log behind the last message.
@@ -51,7 +51,7 @@ pub struct Restored {
 
 /// Result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifySummary {
     pub objects: usize,
     pub bytes: u64,
     /// One sentence for each missing or damaged object.
@@ -59,21 +59,24 @@ pub struct Verified {
 }
 
 /// The times of all backups, oldest first.
-pub async fn list(from: &Objects) -> Result<Vec<i64>, Error> {
+pub async fn list(from: &BackupRepository) -> Result<Vec<i64>, BackupError> {
     let names = from.manifests(None).await?;
     Ok(names
         .iter()
-        .filter_map(|name| Manifest::time_of(name))
+        .filter_map(|name| BackupManifest::time_of(name))
         .collect())
 }
 
 /// Finds the backups that a restore needs: one for the state, and one for the log.
-async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Error> {
+async fn find(
+    from: &BackupRepository,
+    point: &RestorePoint,
+) -> Result<(BackupManifest, BackupManifest), BackupError> {
     let at_ms = match point {
-        Point::Newest => None,
-        Point::Time(time) => Some(*time),
-        Point::Name(name) => {
-            let unknown = || Error::NoName {
+        RestorePoint::Newest => None,
+        RestorePoint::Time(time) => Some(*time),
+        RestorePoint::Name(name) => {
+            let unknown = || BackupError::NoName {
                 url: from.url(),
                 name: name.clone(),
             };
@@ -85,13 +88,13 @@ async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Err
     let names = from.manifests(None).await?;
     let times: Vec<i64> = names
         .iter()
-        .filter_map(|name| Manifest::time_of(name))
+        .filter_map(|name| BackupManifest::time_of(name))
         .collect();
     if times.is_empty() {
-        return Err(Error::None { url: from.url() });
+        return Err(BackupError::None { url: from.url() });
     }
     let (state, log) =
-        plan::choose(&times, at_ms).ok_or_else(|| Error::TooOld { url: from.url() })?;
+        plan::choose(&times, at_ms).ok_or_else(|| BackupError::TooOld { url: from.url() })?;
     let of_state = &names[state];
     let mut logs = names[state + 1..=log.max(state)].iter().rev();
     let state = from.manifest(of_state).await?;
@@ -116,7 +119,7 @@ async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Err
             .await?
             .is_some_and(|n| n.manifest == *of_state)
         {
-            return Err(Error::TooOld { url: from.url() });
+            return Err(BackupError::TooOld { url: from.url() });
         }
     }
     Ok((state.clone(), state))
@@ -124,7 +127,10 @@ async fn find(from: &Objects, point: &Point) -> Result<(Manifest, Manifest), Err
 
 /// Compares the start of the oldest segment that two backups have. `None` if there is none or it
 /// cannot be read: damage in one member's backup must not keep another from being restored.
-async fn logs_differ(one: &(Objects, Manifest), other: &(Objects, Manifest)) -> Option<bool> {
+async fn logs_differ(
+    one: &(BackupRepository, BackupManifest),
+    other: &(BackupRepository, BackupManifest),
+) -> Option<bool> {
     let start = one.1.start().max(other.1.start());
     let [a, b] =
         [one, other].map(|(_, manifest)| manifest.log.iter().find(|part| part.from == start));
@@ -135,22 +141,22 @@ async fn logs_differ(one: &(Objects, Manifest), other: &(Objects, Manifest)) -> 
         plan::RECORD_HEADER_BYTES
     };
     let length = head.min(a.object.length).min(b.object.length);
-    let a = one.0.piece(&a.name(), 0..length).await.ok()?;
-    let b = other.0.piece(&b.name(), 0..length).await.ok()?;
+    let a = one.0.get_range(&a.name(), 0..length).await.ok()?;
+    let b = other.0.get_range(&b.name(), 0..length).await.ok()?;
     Some(a != b)
 }
 
 /// Chooses between the backups of all brokers of one group ([`plan::most_complete`]).
 pub async fn most_complete(
-    members: impl IntoIterator<Item = Objects>,
-    point: &Point,
-) -> Result<Option<Objects>, Error> {
+    members: impl IntoIterator<Item = BackupRepository>,
+    point: &RestorePoint,
+) -> Result<Option<BackupRepository>, BackupError> {
     let (mut found, mut candidates) = (Vec::new(), Vec::new());
     let mut unfit = None;
     for member in members {
         match find(&member, point).await {
             Ok((state, log)) => {
-                candidates.push(plan::Candidate {
+                candidates.push(plan::RestoreCandidate {
                     began: log.began,
                     end: log.end,
                     time: state.time,
@@ -158,7 +164,11 @@ pub async fn most_complete(
                 found.push((member, log));
             }
             // A broker that came later, or was not asked for this backup.
-            Err(error @ (Error::None { .. } | Error::TooOld { .. } | Error::NoName { .. })) => {
+            Err(
+                error @ (BackupError::None { .. }
+                | BackupError::TooOld { .. }
+                | BackupError::NoName { .. }),
+            ) => {
                 unfit = Some(error);
             }
             Err(error) => return Err(error),
@@ -169,7 +179,7 @@ pub async fn most_complete(
             let best = found.swap_remove(best);
             for other in found.iter().filter(|other| other.1.began == best.1.began) {
                 if logs_differ(&best, other).await == Some(true) {
-                    return Err(Error::AmbiguousLogs {
+                    return Err(BackupError::AmbiguousLogs {
                         one: best.0.url(),
                         other: other.0.url(),
                     });
@@ -183,13 +193,16 @@ pub async fn most_complete(
 }
 
 /// Reads all objects that a restore would read, and compares their checksums.
-pub async fn verify(from: &Objects, point: impl Into<Point>) -> Result<Verified, Error> {
+pub async fn verify(
+    from: &BackupRepository,
+    point: impl Into<RestorePoint>,
+) -> Result<VerifySummary, BackupError> {
     let (state, log) = find(from, &point.into()).await?;
     let files = state
         .files
         .iter()
         .filter_map(|(path, object)| Some((plan::file_name(&state, path)?, object)));
-    let newer = TABLES
+    let newer = METADATA_FILES
         .iter()
         .filter(|_| log.time != state.time)
         .filter_map(|(path, _)| Some((plan::file_name(&log, path)?, log.files.get(*path)?)));
@@ -197,12 +210,12 @@ pub async fn verify(from: &Objects, point: impl Into<Point>) -> Result<Verified,
     let checks = futures::stream::iter(files.chain(newer).chain(parts)).map(
         async |(name, object)| match from.read(&name, object).await {
             Ok(_) => Ok((object.length, None)),
-            Err(fault @ Error::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
+            Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
             Err(error) => Err(error),
         },
     );
-    let checked: Vec<_> = checks.buffered(TRANSFERS).try_collect().await?;
-    Ok(Verified {
+    let checked: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
+    Ok(VerifySummary {
         objects: checked.len(),
         bytes: checked.iter().map(|(bytes, _)| bytes).sum(),
         faults: checked.into_iter().filter_map(|(_, fault)| fault).collect(),
@@ -215,23 +228,23 @@ pub async fn verify(from: &Objects, point: impl Into<Point>) -> Result<Verified,
 /// `member` is the id of a member of a new dledger group (`dLegerSelfId`), for the backup of such a group. Each member can
 /// have the store, also from different backups of the same group. The group begins when all of them are there.
 pub async fn restore(
-    from: &Objects,
+    from: &BackupRepository,
     to: &Path,
-    point: impl Into<Point>,
+    point: impl Into<RestorePoint>,
     member: Option<&str>,
-) -> Result<Restored, Error> {
+) -> Result<RestoreSummary, BackupError> {
     let point = point.into();
     let at_ms = match point {
-        Point::Time(time) => Some(time),
-        Point::Newest | Point::Name(_) => None,
+        RestorePoint::Time(time) => Some(time),
+        RestorePoint::Newest | RestorePoint::Name(_) => None,
     };
     let (state, log) = find(from, &point).await?;
     let url = || from.url();
     let log_folder = match (member, log.dledger) {
         (None, false) => "commitlog".to_owned(),
         (Some(id), true) => format!("dledger-{id}"),
-        (None, true) => return Err(Error::OfGroup { url: url() }),
-        (Some(_), false) => return Err(Error::NotOfGroup { url: url() }),
+        (None, true) => return Err(BackupError::OfGroup { url: url() }),
+        (Some(_), false) => return Err(BackupError::NotOfGroup { url: url() }),
     };
     let unfinished = prepare(to)?;
     let mut bytes = 0;
@@ -240,7 +253,7 @@ pub async fn restore(
         let mut content = from.read(&name, object).await?.to_vec();
         // Messages may belong to topics that were created after the state was saved. The log of a group has them.
         if !log.dledger
-            && let Some((_, table)) = TABLES.iter().find(|(file, _)| file == path)
+            && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
             && let (Some(name), Some(object)) = (plan::file_name(&log, path), log.files.get(path))
             && log.time != state.time
         {
@@ -248,17 +261,17 @@ pub async fn restore(
             content = add_rows(&content, &newer, table).unwrap_or(content);
         }
         bytes += content.len() as u64;
-        let path = match path.strip_prefix(OF_GROUP) {
+        let path = match path.strip_prefix(DLEDGER_DIR) {
             Some(name) => unfinished.join(&log_folder).join(name),
             None => unfinished.join(path),
         };
         write_file(&path, &content)?;
     }
     let folder = unfinished.join(&log_folder);
-    fs::create_dir_all(&folder).map_err(Error::io("create", &folder))?;
+    fs::create_dir_all(&folder).map_err(BackupError::io("create", &folder))?;
     let parts = futures::stream::iter(&log.log).map(|part| download(from, &folder, &log, part));
     bytes += parts
-        .buffered(TRANSFERS)
+        .buffered(CONCURRENT_TRANSFERS)
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
         .await?;
     let mut end = log.end;
@@ -266,8 +279,8 @@ pub async fn restore(
         let (size, saved, known) = (log.segment_size, log.end, state.end);
         let is_of_group = log.dledger;
         let cut = tokio::task::spawn_blocking(move || match is_of_group {
-            true => store::begin_group(&folder, size, saved, at_ms, known),
-            false => store::cut_log(&folder, size, saved, at_ms),
+            true => store::init_dledger_group(&folder, size, saved, at_ms, known),
+            false => store::truncate_log(&folder, size, saved, at_ms),
         });
         end = match cut.await {
             Ok(end) => end?,
@@ -276,10 +289,10 @@ pub async fn restore(
     }
     let complete = to.join(COMPLETE);
     sync(&unfinished)?;
-    fs::rename(&unfinished, &complete).map_err(Error::io("move", &unfinished))?;
+    fs::rename(&unfinished, &complete).map_err(BackupError::io("move", &unfinished))?;
     sync(to)?;
     finish(&complete, to)?;
-    Ok(Restored {
+    Ok(RestoreSummary {
         state_time: state.time,
         end,
         bytes,
@@ -287,40 +300,40 @@ pub async fn restore(
 }
 
 /// What is in a folder, except for an earlier restore that did not end.
-fn entries(folder: &Path) -> Result<Vec<OsString>, Error> {
+fn entries(folder: &Path) -> Result<Vec<OsString>, BackupError> {
     let names = fs::read_dir(folder).and_then(|entries| {
         let names = entries.map(|entry| Ok(entry?.file_name()));
         names.collect::<io::Result<Vec<_>>>()
     });
-    let mut names = names.map_err(Error::io("list", folder))?;
+    let mut names = names.map_err(BackupError::io("list", folder))?;
     // The second one is in each new file system of Linux.
-    names.retain(|name| name != UNFINISHED && name != "lost+found");
+    names.retain(|name| name != STAGING_DIR && name != "lost+found");
     Ok(names)
 }
 
 /// Checks that the folder is empty, except for an earlier restore that did not end. Returns the folder to restore to.
-fn prepare(to: &Path) -> Result<PathBuf, Error> {
-    fs::create_dir_all(to).map_err(Error::io("create", to))?;
+fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
+    fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
-        return Err(Error::NotEmpty {
+        return Err(BackupError::NotEmpty {
             path: to.to_owned(),
         });
     }
-    let unfinished = to.join(UNFINISHED);
+    let unfinished = to.join(STAGING_DIR);
     match fs::remove_dir_all(&unfinished) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            return Err(Error::io("remove", unfinished)(e));
+            return Err(BackupError::io("remove", unfinished)(e));
         }
         _ => {}
     }
-    fs::create_dir(&unfinished).map_err(Error::io("create", &unfinished))?;
+    fs::create_dir(&unfinished).map_err(BackupError::io("create", &unfinished))?;
     Ok(unfinished)
 }
 
-fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let folder = path.parent().unwrap_or(path);
-    fs::create_dir_all(folder).map_err(Error::io("create", folder))?;
+    fs::create_dir_all(folder).map_err(BackupError::io("create", folder))?;
     // Only the user of this process may read the accounts, as in the broker's own store.
     let mode = if path.ends_with("config/users.json") {
         0o600
@@ -333,16 +346,16 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
         file.write_all_at(bytes, 0)?;
         file.sync_all()
     })
-    .map_err(Error::io("write", path))
+    .map_err(BackupError::io("write", path))
 }
 
-/// Writes a part of the log to its file, which gets its full length. `store::cut_log` syncs it.
+/// Writes a part of the log to its file, which gets its full length. `store::truncate_log` syncs it.
 async fn download(
-    from: &Objects,
+    from: &BackupRepository,
     folder: &Path,
-    log: &Manifest,
-    part: &Part,
-) -> Result<u64, Error> {
+    log: &BackupManifest,
+    part: &CommitLogPart,
+) -> Result<u64, BackupError> {
     let bytes = from.read(&part.name(), &part.object).await?;
     let base = part.from - part.from % log.segment_size;
     let path = folder.join(format!("{base:020}"));
@@ -354,7 +367,8 @@ async fn download(
             file.set_len(size)?;
             file.write_all_at(&bytes, at)
         };
-        file.and_then(write).map_err(Error::io("write", &path))
+        file.and_then(write)
+            .map_err(BackupError::io("write", &path))
     });
     match write.await {
         Ok(written) => written?,
@@ -364,32 +378,34 @@ async fn download(
 }
 
 /// Whether a broker's store is in this folder. A restore that was interrupted when everything was complete is finished.
-pub fn has_store(folder: &Path) -> Result<bool, Error> {
+pub fn has_store(folder: &Path) -> Result<bool, BackupError> {
     let complete = folder.join(COMPLETE);
     if complete.exists() {
         finish(&complete, folder)?;
     }
     match entries(folder) {
-        Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(false)
+        }
         found => Ok(!found?.is_empty()),
     }
 }
 
 /// Moves everything to its place, the log last.
-fn finish(complete: &Path, to: &Path) -> Result<(), Error> {
+fn finish(complete: &Path, to: &Path) -> Result<(), BackupError> {
     let mut names = entries(complete)?;
     names.sort_by_key(|name| name != "timers" && name != "config");
     for name in names {
         let from = complete.join(&name);
         sync(&from)?;
-        fs::rename(&from, to.join(&name)).map_err(Error::io("move", &from))?;
+        fs::rename(&from, to.join(&name)).map_err(BackupError::io("move", &from))?;
     }
     sync(to)?;
-    fs::remove_dir(complete).map_err(Error::io("remove", complete))?;
+    fs::remove_dir(complete).map_err(BackupError::io("remove", complete))?;
     sync(to)
 }
 
-fn sync(folder: &Path) -> Result<(), Error> {
+fn sync(folder: &Path) -> Result<(), BackupError> {
     let synced = File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(Error::io("sync", folder))
+    synced.map_err(BackupError::io("sync", folder))
 }

@@ -8,33 +8,34 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use backup::{
-    Error, Objects, Point, Source, has_store, list, most_complete, prune, restore, verify,
+    BackupError, BackupRepository, BackupSource, RestorePoint, has_store, list, most_complete,
+    prune, restore, verify,
 };
 use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
-use store::{Clock, FlushDiskType, PutMessage, Store, StoreConfig, TagsCode};
+use store::{Clock, FlushDiskType, MessageStore, PutMessage, StoreConfig, TagsCode};
 
 const SEGMENT: u64 = 4096;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Steps(AtomicI64);
+struct ManualClock(AtomicI64);
 
-impl Clock for Steps {
+impl Clock for ManualClock {
     fn now_ms(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A store, and an object store for its backups. Time is what the tests set.
-struct Rig {
+struct BackupFixture {
     dir: tempfile::TempDir,
-    clock: Arc<Steps>,
-    store: Arc<Store>,
+    clock: Arc<ManualClock>,
+    store: Arc<MessageStore>,
     memory: Arc<InMemory>,
-    objects: Objects,
-    source: Source,
+    objects: BackupRepository,
+    source: BackupSource,
 }
 
 fn config(root: PathBuf) -> StoreConfig {
@@ -45,21 +46,21 @@ fn config(root: PathBuf) -> StoreConfig {
     config
 }
 
-impl Rig {
+impl BackupFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let clock = Arc::new(Steps(AtomicI64::new(1)));
+        let clock = Arc::new(ManualClock(AtomicI64::new(1)));
         let root = dir.path().join("store");
-        let store = Store::open(config(root.clone()), clock.clone()).unwrap();
+        let store = MessageStore::open(config(root.clone()), clock.clone()).unwrap();
         fs::create_dir_all(root.join("config")).unwrap();
         let memory = Arc::new(InMemory::new());
         Self {
             dir,
             clock,
             store,
-            objects: Objects::within(memory.clone(), "a/b", "memory"),
+            objects: BackupRepository::from_store(memory.clone(), "a/b", "memory"),
             memory,
-            source: Source::new(root, None),
+            source: BackupSource::new(root, None),
         }
     }
 
@@ -86,7 +87,7 @@ impl Rig {
             self.store.append(&[message]).unwrap();
             self.store.drive();
         }
-        assert!(self.store.wait_flushed(self.store.written(), PATIENCE));
+        assert!(self.store.wait_flushed(self.store.written(), TIMEOUT));
         let table = self.dir.path().join("store/config/consumerOffset.json");
         fs::write(table, queue.max_offset().to_string()).unwrap();
     }
@@ -100,12 +101,12 @@ impl Rig {
     }
 
     /// Restores, and returns the range of the queue and the content of the table.
-    async fn restore(&self, at: Option<i64>) -> Result<(i64, i64, i64), Error> {
+    async fn restore(&self, at: Option<i64>) -> Result<(i64, i64, i64), BackupError> {
         let root = self.dir.path().join("restored");
         let _ = fs::remove_dir_all(&root);
         restore(&self.objects, &root, at, None).await?;
         let table = fs::read_to_string(root.join("config/consumerOffset.json")).unwrap();
-        let store = Store::open(config(root), self.clock.clone()).unwrap();
+        let store = MessageStore::open(config(root), self.clock.clone()).unwrap();
         let queue = store.queue("T", 0).unwrap();
         let range = (
             queue.min_offset(),
@@ -132,8 +133,11 @@ impl Rig {
 
 #[tokio::test]
 async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
-    let mut rig = Rig::new();
-    assert!(matches!(rig.restore(None).await, Err(Error::None { .. })));
+    let mut rig = BackupFixture::new();
+    assert!(matches!(
+        rig.restore(None).await,
+        Err(BackupError::None { .. })
+    ));
     let times = [100_000, 200_000, 300_000];
     for at in times {
         rig.send(100);
@@ -145,10 +149,13 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
     assert_eq!(rig.restore(Some(250_000)).await.unwrap(), (0, 300, 200));
     assert_eq!(rig.restore(Some(199_999)).await.unwrap(), (0, 200, 100));
     let early = rig.restore(Some(99_999)).await;
-    assert!(matches!(early, Err(Error::TooOld { .. })), "{early:?}");
+    assert!(
+        matches!(early, Err(BackupError::TooOld { .. })),
+        "{early:?}"
+    );
 
     // A new process continues with what is there.
-    rig.source = Source::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
     rig.send(1);
     assert!(rig.back_up(500_000).await < 15_000);
     assert_eq!(rig.restore(None).await.unwrap(), (0, 301, 301));
@@ -162,7 +169,7 @@ async fn each_backup_adds_what_is_new_and_serves_its_own_time() {
 
 #[tokio::test]
 async fn a_crash_before_the_manifest_leaves_the_backup_before_it() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(20);
     rig.back_up(100_000).await;
     rig.send(20);
@@ -170,7 +177,7 @@ async fn a_crash_before_the_manifest_leaves_the_backup_before_it() {
     let newest = rig.find("backups/").await;
     rig.memory.delete(&newest).await.unwrap();
     assert_eq!(rig.restore(None).await.unwrap(), (0, 20, 20));
-    rig.source = Source::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
     rig.back_up(300_000).await;
     assert_eq!(rig.restore(None).await.unwrap(), (0, 40, 40));
     assert!(verify(&rig.objects, None).await.unwrap().faults.is_empty());
@@ -178,7 +185,7 @@ async fn a_crash_before_the_manifest_leaves_the_backup_before_it() {
 
 #[tokio::test]
 async fn files_that_retention_deletes_remain_in_older_backups() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
     let log = rig.dir.path().join("store/commitlog");
@@ -207,7 +214,7 @@ async fn files_that_retention_deletes_remain_in_older_backups() {
 
 #[tokio::test]
 async fn damaged_and_missing_objects_are_named_and_not_restored() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
     for name in [
@@ -238,7 +245,7 @@ async fn damaged_and_missing_objects_are_named_and_not_restored() {
 
 #[tokio::test]
 async fn objects_that_somebody_deleted_are_saved_again() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
     for name in [
@@ -248,7 +255,7 @@ async fn objects_that_somebody_deleted_are_saved_again() {
         let path = rig.find(name).await;
         rig.memory.delete(&path).await.unwrap();
     }
-    rig.source = Source::new(rig.dir.path().join("store"), None);
+    rig.source = BackupSource::new(rig.dir.path().join("store"), None);
     assert!(rig.back_up(200_000).await > 0);
     assert_eq!(list(&rig.objects).await.unwrap(), [100_000]);
     assert_eq!(rig.restore(None).await.unwrap(), (0, 50, 50));
@@ -257,7 +264,7 @@ async fn objects_that_somebody_deleted_are_saved_again() {
 
 #[tokio::test]
 async fn a_backup_with_a_name_outlives_the_others() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
     let named = rig.source.name(&rig.objects, "before", "1", Some(600_000));
@@ -269,9 +276,9 @@ async fn a_backup_with_a_name_outlives_the_others() {
         rig.send(50);
         rig.back_up(at).await;
     }
-    let before = Point::Name("before".to_owned());
+    let before = RestorePoint::Name("before".to_owned());
     let root = rig.dir.path().join("restored");
-    let restored = async |point: Point| {
+    let restored = async |point: RestorePoint| {
         let _ = fs::remove_dir_all(&root);
         restore(&rig.objects, &root, point, None).await?;
         fs::read_to_string(root.join("config/consumerOffset.json"))
@@ -281,22 +288,22 @@ async fn a_backup_with_a_name_outlives_the_others() {
     prune(&rig.objects, 400_000, 500_000).await.unwrap();
     assert_eq!(list(&rig.objects).await.unwrap(), [100_000, 400_000]);
     assert_eq!(restored(before.clone()).await.unwrap(), 50);
-    assert_eq!(restored(Point::Newest).await.unwrap(), 200);
+    assert_eq!(restored(RestorePoint::Newest).await.unwrap(), 200);
 
     prune(&rig.objects, 400_000, 600_001).await.unwrap();
     assert_eq!(list(&rig.objects).await.unwrap(), [400_000]);
     let gone = restored(before).await;
-    assert!(matches!(gone, Err(Error::NoName { .. })), "{gone:?}");
-    assert_eq!(restored(Point::Newest).await.unwrap(), 200);
+    assert!(matches!(gone, Err(BackupError::NoName { .. })), "{gone:?}");
+    assert_eq!(restored(RestorePoint::Newest).await.unwrap(), 200);
 }
 
 #[tokio::test]
 async fn the_most_complete_backup_of_a_group_is_chosen() {
-    let (mut behind, mut ahead) = (Rig::new(), Rig::new());
-    let point = Point::Newest;
+    let (mut behind, mut ahead) = (BackupFixture::new(), BackupFixture::new());
+    let point = RestorePoint::Newest;
     let all = [behind.objects.clone(), ahead.objects.clone()];
     let none = most_complete(all.clone(), &point).await;
-    assert!(matches!(none, Err(Error::None { .. })), "{none:?}");
+    assert!(matches!(none, Err(BackupError::None { .. })), "{none:?}");
     behind.send(50);
     behind.back_up(200_000).await;
     let chosen = async || {
@@ -311,7 +318,7 @@ async fn the_most_complete_backup_of_a_group_is_chosen() {
 
 #[tokio::test]
 async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
     let root = rig.dir.path().join("restored");
@@ -335,7 +342,7 @@ async fn an_interrupted_restore_is_no_store_until_it_is_complete() {
 
 #[tokio::test]
 async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     let half = rig.store.written();
     rig.send(50);
@@ -350,32 +357,32 @@ async fn a_store_that_is_copied_again_is_saved_when_it_has_more_than_before() {
 }
 
 /// An empty store whose backup directory has two backups of another log, with 25 and 50 messages.
-async fn empty_successor() -> Rig {
-    let mut old = Rig::new();
+async fn empty_successor() -> BackupFixture {
+    let mut old = BackupFixture::new();
     for at in [100_000, 200_000] {
         old.send(25);
         old.back_up(at).await;
     }
-    let mut new = Rig::new();
+    let mut new = BackupFixture::new();
     new.clock.0.store(250_000, Ordering::Relaxed);
     (new.objects, new.memory) = (old.objects, old.memory);
     new
 }
 
 /// Lets the log grow, deletes all its files but the last, and starts a new backup process.
-fn expire_log(rig: &mut Rig) {
+fn expire_log(rig: &mut BackupFixture) {
     rig.send(100);
     let root = rig.dir.path().join("store");
     for file in 0..rig.store.written() / SEGMENT {
         fs::remove_file(root.join(format!("commitlog/{:020}", file * SEGMENT))).unwrap();
     }
-    rig.source = Source::new(root, None);
+    rig.source = BackupSource::new(root, None);
 }
 
 #[tokio::test]
 async fn backups_of_another_log_are_neither_hidden_nor_pruned() {
     let mut rig = empty_successor().await;
-    let is_refused = async |rig: &mut Rig| {
+    let is_refused = async |rig: &mut BackupFixture| {
         let result = rig.source.back_up(&rig.objects, 300_000).await;
         rig.source
             .prune(&rig.objects, 900_000, 900_000)
@@ -383,7 +390,7 @@ async fn backups_of_another_log_are_neither_hidden_nor_pruned() {
             .unwrap();
         assert_eq!(list(&rig.objects).await.unwrap(), [100_000, 200_000]);
         assert_eq!(rig.restore(None).await.unwrap(), (0, 50, 50));
-        matches!(result, Err(Error::OtherLog { .. }))
+        matches!(result, Err(BackupError::OtherLog { .. }))
     };
     assert!(
         !is_refused(&mut rig).await,
@@ -408,7 +415,7 @@ async fn backups_of_another_log_are_neither_hidden_nor_pruned() {
 async fn backups_before_a_gap_or_a_truncation_are_pruned_only_on_request() {
     let mut gap = empty_successor().await;
     expire_log(&mut gap);
-    let mut truncated = Rig::new();
+    let mut truncated = BackupFixture::new();
     truncated.send(25);
     truncated.back_up(100_000).await;
     let half = truncated.store.written();
@@ -438,31 +445,31 @@ async fn backups_before_a_gap_or_a_truncation_are_pruned_only_on_request() {
 
 #[tokio::test]
 async fn a_wrong_folder_is_refused() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
-    let other = Rig::new();
+    let other = BackupFixture::new();
     other.clock.0.store(2, Ordering::Relaxed);
     other.send(60);
-    let mut source = Source::new(other.dir.path().join("store"), None);
+    let mut source = BackupSource::new(other.dir.path().join("store"), None);
     let error = source.back_up(&rig.objects, 200_000).await.unwrap_err();
-    assert!(matches!(error, Error::OtherLog { .. }), "{error}");
+    assert!(matches!(error, BackupError::OtherLog { .. }), "{error}");
 
     let full = rig.dir.path().join("store");
     let error = restore(&rig.objects, &full, None, None).await.unwrap_err();
-    assert!(matches!(error, Error::NotEmpty { .. }), "{error}");
+    assert!(matches!(error, BackupError::NotEmpty { .. }), "{error}");
 
     fs::create_dir_all(full.join("dledger-n0/data")).unwrap();
     let error = rig.source.back_up(&rig.objects, 300_000).await.unwrap_err();
     assert!(error.to_string().contains("Java broker"), "{error}");
-    let error = Source::new(rig.dir.path().to_owned(), None);
+    let error = BackupSource::new(rig.dir.path().to_owned(), None);
     let error = { error }.back_up(&rig.objects, 1).await.unwrap_err();
     assert!(error.to_string().contains("storePathRootDir"), "{error}");
 }
 
 #[tokio::test]
 async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_backup() {
-    let (mut master, mut slave) = (Rig::new(), Rig::new());
+    let (mut master, mut slave) = (BackupFixture::new(), BackupFixture::new());
     master.send(9);
     master.back_up(100_000).await;
     slave.send(2);
@@ -472,7 +479,7 @@ async fn a_truncated_slave_is_still_saved_and_does_not_hide_its_masters_longer_b
     slave.store.truncate_to(common).unwrap();
     slave.send(3);
     slave.back_up(200_000).await;
-    let chosen = most_complete([master.objects, slave.objects], &Point::Newest).await;
+    let chosen = most_complete([master.objects, slave.objects], &RestorePoint::Newest).await;
     assert_eq!(list(&chosen.unwrap().unwrap()).await.unwrap(), [100_000]);
 }
 
@@ -481,17 +488,17 @@ async fn a_restore_does_not_choose_between_members_with_different_logs() {
     let mut new = empty_successor().await;
     let old = std::mem::replace(
         &mut new.objects,
-        Objects::within(new.memory.clone(), "new", "memory"),
+        BackupRepository::from_store(new.memory.clone(), "new", "memory"),
     );
     new.send(60);
     new.back_up(300_000).await;
-    let chosen = most_complete([old, new.objects], &Point::Newest).await;
-    assert!(matches!(chosen, Err(Error::AmbiguousLogs { .. })));
+    let chosen = most_complete([old, new.objects], &RestorePoint::Newest).await;
+    assert!(matches!(chosen, Err(BackupError::AmbiguousLogs { .. })));
 }
 
 #[tokio::test]
 async fn a_running_process_uploads_missing_objects_again_within_an_hour() {
-    let mut rig = Rig::new();
+    let mut rig = BackupFixture::new();
     rig.send(25);
     rig.back_up(100_000).await;
     rig.memory

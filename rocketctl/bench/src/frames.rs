@@ -10,7 +10,7 @@ use remoting::signature::Credentials;
 const UNIQ_KEY_PREFIX: &str = "7F00000100002A139A5518B4AAC2";
 
 /// A request frame. Its variable parts have a fixed length.
-pub(crate) struct Template {
+pub(crate) struct RequestTemplate {
     bytes: Vec<u8>,
     counter_at: Option<usize>,
     offset_at: Option<usize>,
@@ -43,7 +43,7 @@ const SUSPEND: u32 = 2;
 
 /// How a pull reads its queue.
 #[derive(Default)]
-pub(crate) struct Reading<'a> {
+pub(crate) struct PullOptions<'a> {
     /// An SQL92 expression without characters that JSON escapes.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
@@ -53,14 +53,14 @@ pub(crate) struct Reading<'a> {
 /// Slots are numbered from here, so that every opaque has the same number of digits.
 pub(crate) const FIRST_OPAQUE: u32 = 1_000_000;
 
-impl Template {
+impl RequestTemplate {
     /// SEND_MESSAGE_V2 (310) to `topic`/`queue`.
     pub(crate) fn send(topic: &str, queue: u32, slot: u32, body: &[u8]) -> Self {
         Self::send_to(topic, &queue.to_string(), slot, body)
     }
 
     /// The same, with the next of `queues` queues for each message.
-    pub(crate) fn send_around(topic: &str, queues: u32, slot: u32, body: &[u8]) -> Self {
+    pub(crate) fn send_round_robin(topic: &str, queues: u32, slot: u32, body: &[u8]) -> Self {
         let zeros = "0".repeat(QUEUE_DIGITS);
         let template = Self::send_to(topic, &zeros, slot, body);
         let needle = format!(r#""e":"{zeros}""#);
@@ -69,7 +69,7 @@ impl Template {
             .windows(needle.len())
             .position(|part| part == needle.as_bytes())
             .map(|at| (at + 5, queues));
-        Template {
+        RequestTemplate {
             queues: at,
             ..template
         }
@@ -87,7 +87,7 @@ impl Template {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, body);
-        Template {
+        RequestTemplate {
             bytes,
             counter_at: Some(at + before_key.len()),
             offset_at: None,
@@ -107,7 +107,7 @@ impl Template {
             return self;
         };
         let header = format!("{}{escaped}{}", &header[..at], &header[at..]);
-        Template {
+        RequestTemplate {
             bytes: frame(header, body).0,
             // The new properties are behind the time and the queue, and before the counter.
             counter_at: self.counter_at.map(|at| at + longer),
@@ -128,14 +128,20 @@ impl Template {
         let mark = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}bench\u{2}";
         let template = Self::send(topic, queue, slot, body).with_properties(mark, body);
         let header = template.header().replacen(r#""f":"0""#, r#""f":"4""#, 1);
-        Template {
+        RequestTemplate {
             bytes: frame(header, body).0,
             ..template
         }
     }
 
     /// PULL_MESSAGE (11) of up to `count` messages.
-    pub(crate) fn pull(topic: &str, queue: u32, slot: u32, count: u32, by: &Reading<'_>) -> Self {
+    pub(crate) fn pull(
+        topic: &str,
+        queue: u32,
+        slot: u32,
+        count: u32,
+        by: &PullOptions<'_>,
+    ) -> Self {
         let (kind, subscription) = match by.filter {
             Some(expression) => ("SQL92", expression),
             None => ("TAG", "*"),
@@ -153,7 +159,7 @@ impl Template {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, &[]);
-        Template {
+        RequestTemplate {
             bytes,
             counter_at: None,
             offset_at: Some(at + before_offset.len()),
@@ -171,7 +177,7 @@ impl Template {
             FIRST_OPAQUE + slot
         );
         let (bytes, at) = frame(header, &[]);
-        Template {
+        RequestTemplate {
             bytes,
             counter_at: None,
             offset_at: None,
@@ -231,7 +237,12 @@ impl Template {
 const INVISIBLE_MS: u64 = 1_800_000;
 
 /// Appends an ACK_MESSAGE (200051) for each message of this answer to a pop. Returns their number.
-pub(crate) fn acknowledge(popped: &Answer<'_>, topic: &str, group: &str, out: &mut Vec<u8>) -> u64 {
+pub(crate) fn acknowledge(
+    popped: &ResponseView<'_>,
+    topic: &str,
+    group: &str,
+    out: &mut Vec<u8>,
+) -> u64 {
     let starts = popped.text("startOffsetInfo").unwrap_or_default();
     let start_of = |queue: u32| {
         let mut entries = starts.split(';').map(|entry| entry.split(' ').skip(1));
@@ -266,7 +277,7 @@ pub(crate) fn acknowledge(popped: &Answer<'_>, topic: &str, group: &str, out: &m
 
 /// Appends the END_TRANSACTION (37) request that commits the half message of this answer. Returns false if the answer
 /// does not belong to a half message.
-pub(crate) fn end_transaction(half_message: &Answer<'_>, out: &mut Vec<u8>) -> bool {
+pub(crate) fn end_transaction(half_message: &ResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
         (half_message.field("queueOffset"), half_message.position())
     else {
@@ -296,14 +307,14 @@ fn decimal(into: &mut [u8], mut value: u64) {
 
 /// The parts of an answer that are read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Answer<'a> {
+pub(crate) struct ResponseView<'a> {
     pub(crate) code: i32,
     pub(crate) slot: u32,
     header: &'a [u8],
     pub(crate) body: &'a [u8],
 }
 
-impl<'a> Answer<'a> {
+impl<'a> ResponseView<'a> {
     /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete yet.
     pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
         let Some(length) = bytes.first_chunk::<4>() else {
@@ -331,7 +342,7 @@ impl<'a> Answer<'a> {
             anyhow::bail!("an answer without a request: opaque {opaque}")
         };
         Ok(Some((
-            Answer {
+            ResponseView {
                 code,
                 slot,
                 header,
@@ -406,26 +417,26 @@ mod tests {
     #[test]
     fn signed_requests_differ_and_a_broker_accepts_them() {
         use protocol::{HeaderView, frame::split_frame};
-        use remoting::signature::{Secret, Signed};
+        use remoting::signature::{SignedRequest, SigningKey};
         let user = Credentials {
             access_key: "me".to_owned(),
             secret_key: "secret".to_owned(),
             security_token: None,
         };
-        let all = Template::send("T", 0, 1, b"body").signed(&user, 3, 1_700_000_000_000);
+        let all = RequestTemplate::send("T", 0, 1, b"body").signed(&user, 3, 1_700_000_000_000);
         assert_ne!(all[0], all[1]);
         for bytes in all {
             let (kind, header, body) = split_frame(&bytes[4..]).unwrap();
             let header = HeaderView::parse(kind, header).unwrap();
-            let mut signed = Signed::read(&header, body);
+            let mut signed = SignedRequest::read(&header, body);
             assert_eq!(signed.access_key().as_deref(), Some("me"));
-            assert!(signed.is_by(&Secret::new("secret")));
+            assert!(signed.is_signed_by(&SigningKey::new("secret")));
         }
     }
 
     #[test]
     fn a_half_message_is_committed_by_its_answer() {
-        let mut half = Template::half_message("T", 3, 7, b"body");
+        let mut half = RequestTemplate::half_message("T", 3, 7, b"body");
         let (header, body) = parsed(&mut half, 0x1F, 0);
         assert_eq!(
             (&header["extFields"]["f"], &body[..]),
@@ -442,7 +453,7 @@ mod tests {
         let mut bytes = (answer.len() as u32 + 4).to_be_bytes().to_vec();
         bytes.extend_from_slice(&(answer.len() as u32).to_be_bytes());
         bytes.extend_from_slice(answer);
-        let (answer, _) = Answer::take(&bytes).unwrap().unwrap();
+        let (answer, _) = ResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert!(end_transaction(&answer, &mut out));
         let end: serde_json::Value = serde_json::from_slice(&out[8..]).unwrap();
@@ -451,7 +462,11 @@ mod tests {
         assert_eq!(end["opaque"], 1_000_007);
     }
 
-    fn parsed(template: &mut Template, counter: u64, offset: u64) -> (serde_json::Value, Vec<u8>) {
+    fn parsed(
+        template: &mut RequestTemplate,
+        counter: u64,
+        offset: u64,
+    ) -> (serde_json::Value, Vec<u8>) {
         let mut out = Vec::new();
         template.write(counter, offset, 1_700_000_000_123, &mut out);
         let length = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
@@ -465,7 +480,7 @@ mod tests {
 
     #[test]
     fn a_send_frame_is_a_v2_send_with_its_own_key() {
-        let (header, body) = parsed(&mut Template::send("T", 3, 7, b"hello"), 0xBEEF, 0);
+        let (header, body) = parsed(&mut RequestTemplate::send("T", 3, 7, b"hello"), 0xBEEF, 0);
         assert_eq!(body, b"hello");
         assert_eq!(header["code"], 310);
         assert_eq!(header["opaque"], FIRST_OPAQUE + 7);
@@ -480,7 +495,7 @@ mod tests {
 
     #[test]
     fn a_send_goes_around_its_queues() {
-        let mut template = Template::send_around("T", 10_000, 0, b"hello");
+        let mut template = RequestTemplate::send_round_robin("T", 10_000, 0, b"hello");
         for (counter, queue) in [(1, "00001"), (9_999, "09999"), (10_000, "00000")] {
             let (header, _) = parsed(&mut template, counter, 0);
             assert_eq!(header["extFields"]["e"], queue);
@@ -491,7 +506,7 @@ mod tests {
     fn a_property_has_the_number_of_the_message() {
         let properties = format!("a\u{1}{NUMBER}\u{2}");
         let mut template =
-            Template::send("T", 3, 7, b"hello").with_properties(&properties, b"hello");
+            RequestTemplate::send("T", 3, 7, b"hello").with_properties(&properties, b"hello");
         for (counter, number) in [(7, "007"), (12_345, "345")] {
             let (header, _) = parsed(&mut template, counter, 0);
             let properties = header["extFields"]["i"].as_str().unwrap();
@@ -505,11 +520,11 @@ mod tests {
 
     #[test]
     fn a_pull_can_filter_and_wait() {
-        let by = Reading {
+        let by = PullOptions {
             filter: Some("a = 7"),
             wait_ms: 5_000,
         };
-        let (header, _) = parsed(&mut Template::pull("T", 1, 0, 32, &by), 0, 0);
+        let (header, _) = parsed(&mut RequestTemplate::pull("T", 1, 0, 32, &by), 0, 0);
         let fields = &header["extFields"];
         assert_eq!(fields["expressionType"], "SQL92");
         assert_eq!(fields["subscription"], "a = 7");
@@ -520,7 +535,7 @@ mod tests {
     #[test]
     fn a_pull_frame_carries_its_offset() {
         let (header, body) = parsed(
-            &mut Template::pull("T", 1, 0, 32, &Reading::default()),
+            &mut RequestTemplate::pull("T", 1, 0, 32, &PullOptions::default()),
             0,
             98765,
         );
@@ -543,8 +558,8 @@ mod tests {
         );
         let body = [0, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 4];
         let (bytes, _) = frame(header, &body);
-        assert_eq!(Answer::take(&bytes[..bytes.len() - 1]).unwrap(), None);
-        let (answer, used) = Answer::take(&bytes).unwrap().unwrap();
+        assert_eq!(ResponseView::take(&bytes[..bytes.len() - 1]).unwrap(), None);
+        let (answer, used) = ResponseView::take(&bytes).unwrap().unwrap();
         assert_eq!((answer.code, answer.slot, used), (0, 5, bytes.len()));
         assert_eq!(answer.field("nextBeginOffset"), Some(42));
         assert_eq!(answer.records(), 2);
@@ -564,7 +579,7 @@ mod tests {
             body.extend_from_slice(&record);
         }
         let (bytes, _) = frame(header, &body);
-        let (answer, _) = Answer::take(&bytes).unwrap().unwrap();
+        let (answer, _) = ResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
         assert_eq!(acknowledge(&answer, "T", "G", &mut out), 3);
         let last = String::from_utf8_lossy(&out);
@@ -573,7 +588,7 @@ mod tests {
 
     #[test]
     fn a_lying_answer_is_an_error() {
-        assert!(Answer::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
-        assert!(Answer::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
+        assert!(ResponseView::take(&[0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert!(ResponseView::take(&[0, 0, 0, 8, 0, 0, 0, 99, 1, 2, 3, 4]).is_err());
     }
 }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::load::{DRAIN, Kind, Load, Report, Tally, cpu_of, report};
+use crate::load::{DRAIN, LoadReport, LoadStats, Workload, WorkloadKind, cpu_of, report};
 use crate::process;
 
 /// Bytes that the broker may send before they are read. It is large, so that the broker never waits for the generator.
@@ -32,41 +32,42 @@ const POLL: Duration = Duration::from_secs(10);
 const INVISIBLE: Duration = Duration::from_mins(1);
 
 /// What all tasks share.
-struct Shared {
-    tally: Mutex<Tally>,
+struct SharedLoadState {
+    tally: Mutex<LoadStats>,
     stopped: AtomicBool,
 }
 
 /// What a client does.
 #[derive(Clone, Copy)]
-enum Call {
+enum GrpcOperation {
     Send { body_size: usize },
     Receive { count: u32 },
 }
 
-pub(crate) fn run(load: &Load, at: SocketAddr) -> Result<Report> {
+pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
     let call = match load.kind {
-        Kind::Send { body_size } => Call::Send { body_size },
-        Kind::Pop {
+        WorkloadKind::Send { body_size } => GrpcOperation::Send { body_size },
+        WorkloadKind::Pop {
             count,
             acknowledge: true,
-        } => Call::Receive { count },
+        } => GrpcOperation::Receive { count },
         _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let shared = Arc::new(Shared {
-            tally: Mutex::new(Tally::new()?),
+        let shared = Arc::new(SharedLoadState {
+            tally: Mutex::new(LoadStats::new()?),
             stopped: AtomicBool::new(false),
         });
         let mut tasks = JoinSet::new();
         for n in 0..load.connections {
-            let client = Client::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
+            let client =
+                GrpcClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
             client.start(load, call).await.context("the settings")?;
             for slot in 0..load.window {
-                let caller = Caller {
+                let caller = GrpcWorker {
                     client: client.clone(),
                     topic: load.topic.clone(),
                     group: load.group.clone(),
@@ -79,7 +80,7 @@ pub(crate) fn run(load: &Load, at: SocketAddr) -> Result<Report> {
         tokio::time::sleep(load.warmup).await;
         let own = std::process::id();
         let (own_cpu, broker_cpu) = (process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?);
-        *shared.tally.lock() = Tally::new()?;
+        *shared.tally.lock() = LoadStats::new()?;
         let from = Instant::now();
         tokio::time::sleep(load.duration).await;
         let elapsed = from.elapsed();
@@ -87,7 +88,7 @@ pub(crate) fn run(load: &Load, at: SocketAddr) -> Result<Report> {
         let broker_cpu = cpu_of(&load.broker_pids)?
             .zip(broker_cpu)
             .map(|(after, before)| after - before);
-        let tally = std::mem::replace(&mut *shared.tally.lock(), Tally::new()?);
+        let tally = std::mem::replace(&mut *shared.tally.lock(), LoadStats::new()?);
         shared.stopped.store(true, Ordering::Relaxed);
         let ended = async {
             while let Some(ended) = tasks.join_next().await {
@@ -104,8 +105,8 @@ pub(crate) fn run(load: &Load, at: SocketAddr) -> Result<Report> {
 }
 
 /// One request in flight.
-struct Caller {
-    client: Client,
+struct GrpcWorker {
+    client: GrpcClient,
     topic: String,
     group: String,
     /// The numbers of its messages.
@@ -113,18 +114,18 @@ struct Caller {
     step: u64,
 }
 
-impl Caller {
-    async fn run(self, call: Call, shared: Arc<Shared>) -> Result<()> {
+impl GrpcWorker {
+    async fn run(self, call: GrpcOperation, shared: Arc<SharedLoadState>) -> Result<()> {
         let body = match call {
-            Call::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
-            Call::Receive { .. } => Bytes::new(),
+            GrpcOperation::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
+            GrpcOperation::Receive { .. } => Bytes::new(),
         };
         let mut number = self.first;
         while !shared.stopped.load(Ordering::Relaxed) {
             let began = Instant::now();
             let done = match call {
-                Call::Send { .. } => self.send(number, &body).await,
-                Call::Receive { count } => self.receive(count).await,
+                GrpcOperation::Send { .. } => self.send(number, &body).await,
+                GrpcOperation::Receive { count } => self.receive(count).await,
             };
             number += self.step;
             // Without its connection, a client would fail again and again without a pause.
@@ -228,12 +229,12 @@ fn checked(status: Option<&Status>) -> Result<()> {
 
 /// A connection with one client.
 #[derive(Clone)]
-struct Client {
+struct GrpcClient {
     requests: SendRequest<Bytes>,
     id: Arc<str>,
 }
 
-impl Client {
+impl GrpcClient {
     async fn connect(at: SocketAddr, id: String) -> Result<Self> {
         let stream = TcpStream::connect(at)
             .await
@@ -272,7 +273,7 @@ impl Client {
         let (answer, mut sending) = requests.send_request(self.request(method)?, false)?;
         sending.send_data(with_prefix(message)?, true)?;
         let answer = answer.await?;
-        let refused = said(answer.headers());
+        let refused = failure_reason(answer.headers());
         let mut body = answer.into_body();
         let (mut bytes, mut answers) = (BytesMut::new(), Vec::new());
         while let Some(part) = body.data().await {
@@ -284,7 +285,7 @@ impl Client {
             }
         }
         let trailers = body.trailers().await?;
-        let refused = refused.or_else(|| said(trailers.as_ref()?));
+        let refused = refused.or_else(|| failure_reason(trailers.as_ref()?));
         match refused {
             Some(refused) => bail!("{method}: {refused}"),
             None => Ok(answers),
@@ -292,10 +293,10 @@ impl Client {
     }
 
     /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this before anything else.
-    async fn start(&self, load: &Load, call: Call) -> Result<()> {
+    async fn start(&self, load: &Workload, call: GrpcOperation) -> Result<()> {
         let topic = || Some(Resource::named(&load.topic));
         let settings = match call {
-            Call::Send { .. } => Settings {
+            GrpcOperation::Send { .. } => Settings {
                 client_type: Some(client_type::PRODUCER),
                 publishing: Some(Publishing {
                     topics: topic().into_iter().collect(),
@@ -303,7 +304,7 @@ impl Client {
                 }),
                 ..Settings::default()
             },
-            Call::Receive { .. } => Settings {
+            GrpcOperation::Receive { .. } => Settings {
                 client_type: Some(client_type::SIMPLE_CONSUMER),
                 subscription: Some(Subscription {
                     group: Some(Resource::named(&load.group)),
@@ -325,7 +326,7 @@ impl Client {
         let (answer, mut sending) = requests.send_request(self.request("Telemetry")?, false)?;
         sending.send_data(with_prefix(&report)?, false)?;
         let answer = answer.await?;
-        if let Some(refused) = said(answer.headers()) {
+        if let Some(refused) = failure_reason(answer.headers()) {
             bail!("{refused}");
         }
         let mut body = answer.into_body();
@@ -342,7 +343,7 @@ impl Client {
 }
 
 /// Why a call has failed, if it has.
-fn said(headers: &http::HeaderMap) -> Option<String> {
+fn failure_reason(headers: &http::HeaderMap) -> Option<String> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let code = text("grpc-status").filter(|code| *code != "0")?;
     Some(format!(

@@ -19,9 +19,9 @@ use rustix::time::{
 use serde::Serialize;
 
 pub use crate::frames::NUMBER;
-use crate::frames::{Answer, Reading, Template, acknowledge, end_transaction};
+use crate::frames::{PullOptions, RequestTemplate, ResponseView, acknowledge, end_transaction};
 use crate::process;
-use crate::socket::{self, Socket};
+use crate::socket::{self, NonBlockingSocket};
 
 /// Longest wait for missing answers at the end of the measurement.
 pub(crate) const DRAIN: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const MAX_LATENESS: f64 = 0.5;
 const CLIENT_CORE_LIMIT: f64 = 0.95;
 
 #[derive(Clone, Debug)]
-pub enum Kind {
+pub enum WorkloadKind {
     Send {
         body_size: usize,
     },
@@ -59,8 +59,8 @@ pub enum Kind {
 }
 
 #[derive(Clone, Debug)]
-pub struct Load {
-    pub kind: Kind,
+pub struct Workload {
+    pub kind: WorkloadKind,
     pub broker: SocketAddr,
     /// Clients send or pop with gRPC, at this address. They acknowledge popped messages together.
     pub grpc: Option<SocketAddr>,
@@ -92,11 +92,11 @@ pub struct Load {
 /// Number of different signed requests of each slot.
 const SIGNED: u64 = 32;
 
-impl Load {
+impl Workload {
     /// A closed loop of sends, as used by the comparison.
     pub fn sends(broker: SocketAddr, connections: usize, window: usize) -> Self {
-        Load {
-            kind: Kind::Send { body_size: 1024 },
+        Workload {
+            kind: WorkloadKind::Send { body_size: 1024 },
             broker,
             grpc: None,
             connections,
@@ -118,10 +118,10 @@ impl Load {
 }
 
 /// Whether the broker answers a send with success.
-pub fn takes_sends(broker: SocketAddr) -> bool {
-    run(&Load {
+pub fn accepts_sends(broker: SocketAddr) -> bool {
+    run(&Workload {
         duration: Duration::from_millis(100),
-        ..Load::sends(broker, 1, 1)
+        ..Workload::sends(broker, 1, 1)
     })
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
@@ -136,15 +136,20 @@ pub fn waiting_pulls(
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(broker)?;
     let mut requests = Vec::new();
-    let waiting = Reading {
+    let waiting = PullOptions {
         filter: None,
         wait_ms: wait.as_millis() as u64,
     };
     for queue in 0..queues {
-        Template::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
+        RequestTemplate::pull(topic, queue, queue, 32, &waiting).write(0, 0, 0, &mut requests);
     }
     // This one is answered at once, and a connection's requests are served in their order.
-    Template::pull(topic, 0, queues, 32, &Reading::default()).write(0, 0, 0, &mut requests);
+    RequestTemplate::pull(topic, 0, queues, 32, &PullOptions::default()).write(
+        0,
+        0,
+        0,
+        &mut requests,
+    );
     stream.write_all(&requests)?;
     let mut answers = Vec::new();
     loop {
@@ -152,7 +157,7 @@ pub fn waiting_pulls(
         let got = stream.read(&mut some)?;
         ensure!(got > 0, "the broker closed the connection");
         answers.extend_from_slice(&some[..got]);
-        if let Some((answer, _)) = Answer::take(&answers)? {
+        if let Some((answer, _)) = ResponseView::take(&answers)? {
             ensure!(
                 answer.slot == queues,
                 "a pull did not wait: {}",
@@ -175,7 +180,7 @@ pub(crate) fn cpu_of(pids: &[u32]) -> Result<Option<f64>> {
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
+pub struct LoadReport {
     pub connections: usize,
     pub window: usize,
     pub seconds: f64,
@@ -196,22 +201,22 @@ pub struct Report {
     pub first_failure: Option<String>,
 }
 
-struct Slot {
-    template: Requests,
+struct RequestSlot {
+    template: RequestSource,
     due: Instant,
     /// Popped messages, and how many of their acknowledgements are not answered yet.
     popped: (u64, u64),
 }
 
 /// The requests of a slot.
-enum Requests {
+enum RequestSource {
     /// One after the other is made of this frame.
-    Made(Template),
+    Made(RequestTemplate),
     /// These are sent in turns.
     Signed(Vec<Vec<u8>>),
 }
 
-impl Requests {
+impl RequestSource {
     fn write(&mut self, counter: u64, offset: u64, now_ms: u64, out: &mut Vec<u8>) {
         match self {
             Self::Made(template) => template.write(counter, offset, now_ms, out),
@@ -220,9 +225,9 @@ impl Requests {
     }
 }
 
-struct Link {
-    socket: Socket,
-    slots: Vec<Slot>,
+struct LoadConnection {
+    socket: NonBlockingSocket,
+    slots: Vec<RequestSlot>,
     idle: Vec<u32>,
     input: Vec<u8>,
     filled: usize,
@@ -233,7 +238,7 @@ struct Link {
     offset: u64,
 }
 
-pub(crate) struct Tally {
+pub(crate) struct LoadStats {
     messages: u64,
     failures: u64,
     latency: Histogram<u64>,
@@ -241,7 +246,7 @@ pub(crate) struct Tally {
     first_failure: Option<String>,
 }
 
-impl Tally {
+impl LoadStats {
     /// Notes the end of a request: the number of messages, or why there are none.
     pub(crate) fn add(&mut self, done: Result<u64, String>, micros: u64) {
         match done {
@@ -257,7 +262,7 @@ impl Tally {
     }
 
     pub(crate) fn new() -> Result<Self> {
-        Ok(Tally {
+        Ok(LoadStats {
             messages: 0,
             failures: 0,
             latency: Histogram::new_with_bounds(1, 120_000_000, 3)?,
@@ -267,7 +272,7 @@ impl Tally {
     }
 }
 
-pub fn run(load: &Load) -> Result<Report> {
+pub fn run(load: &Workload) -> Result<LoadReport> {
     if let Some(at) = load.grpc {
         return crate::grpc::run(load, at);
     }
@@ -275,14 +280,15 @@ pub fn run(load: &Load) -> Result<Report> {
     let body = vec![
         b'x';
         match load.kind {
-            Kind::Send { body_size } | Kind::Transactions { body_size } => body_size,
-            Kind::Pull { .. } | Kind::Pop { .. } => 0,
+            WorkloadKind::Send { body_size } | WorkloadKind::Transactions { body_size } =>
+                body_size,
+            WorkloadKind::Pull { .. } | WorkloadKind::Pop { .. } => 0,
         }
     ];
     let tls = load.tls.then(socket::encrypted).transpose()?;
     let mut links = Vec::with_capacity(load.connections);
     for n in 0..load.connections {
-        let socket = Socket::connect(load.broker, tls.as_ref())?;
+        let socket = NonBlockingSocket::connect(load.broker, tls.as_ref())?;
         epoll::add(
             &poll,
             socket.tcp(),
@@ -293,38 +299,42 @@ pub fn run(load: &Load) -> Result<Report> {
         let slots = (0..load.window as u32)
             .map(|slot| {
                 let template = match load.kind {
-                    Kind::Send { .. } if load.around => {
-                        Template::send_around(&load.topic, load.queues, slot, &body)
+                    WorkloadKind::Send { .. } if load.around => {
+                        RequestTemplate::send_round_robin(&load.topic, load.queues, slot, &body)
                     }
-                    Kind::Send { .. } => Template::send(&load.topic, queue, slot, &body),
-                    Kind::Pull { count } => {
-                        let by = Reading {
+                    WorkloadKind::Send { .. } => {
+                        RequestTemplate::send(&load.topic, queue, slot, &body)
+                    }
+                    WorkloadKind::Pull { count } => {
+                        let by = PullOptions {
                             filter: load.filter.as_deref(),
                             wait_ms: 0,
                         };
-                        Template::pull(&load.topic, queue, slot, count, &by)
+                        RequestTemplate::pull(&load.topic, queue, slot, count, &by)
                     }
-                    Kind::Transactions { .. } => {
-                        Template::half_message(&load.topic, queue, slot, &body)
+                    WorkloadKind::Transactions { .. } => {
+                        RequestTemplate::half_message(&load.topic, queue, slot, &body)
                     }
-                    Kind::Pop { count, .. } => Template::pop(&load.topic, &load.group, slot, count),
+                    WorkloadKind::Pop { count, .. } => {
+                        RequestTemplate::pop(&load.topic, &load.group, slot, count)
+                    }
                 };
                 let template = match &load.properties[..] {
                     "" => template,
                     more => template.with_properties(more, &body),
                 };
                 let template = match &load.signed_by {
-                    Some(user) => Requests::Signed(template.signed(user, SIGNED, unix_ms())),
-                    None => Requests::Made(template),
+                    Some(user) => RequestSource::Signed(template.signed(user, SIGNED, unix_ms())),
+                    None => RequestSource::Made(template),
                 };
-                Slot {
+                RequestSlot {
                     template,
                     due: Instant::now(),
                     popped: (0, 0),
                 }
             })
             .collect();
-        links.push(Link {
+        links.push(LoadConnection {
             socket,
             slots,
             idle: (0..load.window as u32).rev().collect(),
@@ -341,7 +351,7 @@ pub fn run(load: &Load) -> Result<Report> {
     // The timer starts after `began`, so at each tick a request is already due.
     let timer = load.rate.map(|rate| pace(&poll, rate)).transpose()?;
     let (measure_from, stop_at) = (began + load.warmup, began + load.warmup + load.duration);
-    let mut generator = Generator {
+    let mut generator = LoadGenerator {
         load,
         poll,
         links,
@@ -349,7 +359,7 @@ pub fn run(load: &Load) -> Result<Report> {
         next_due: began,
         turn: 0,
     };
-    let mut tally = Tally::new()?;
+    let mut tally = LoadStats::new()?;
     let mut measured: Option<(Instant, f64, Option<f64>)> = None;
     let own = std::process::id();
     let mut events = Vec::with_capacity(load.connections);
@@ -364,7 +374,7 @@ pub fn run(load: &Load) -> Result<Report> {
         let now = Instant::now();
         if measured.is_none() && now >= measure_from {
             measured = Some((now, process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?));
-            tally = Tally::new()?;
+            tally = LoadStats::new()?;
         }
         if finished.is_none() && now >= stop_at {
             let Some((from, own_cpu, broker_cpu)) = measured else {
@@ -377,7 +387,7 @@ pub fn run(load: &Load) -> Result<Report> {
                 now - from,
                 process::cpu_seconds(own)? - own_cpu,
                 broker,
-                std::mem::replace(&mut tally, Tally::new()?),
+                std::mem::replace(&mut tally, LoadStats::new()?),
             ));
         }
         if finished.is_some() && (generator.in_flight() == 0 || now > stop_at + DRAIN) {
@@ -422,19 +432,19 @@ pub fn run(load: &Load) -> Result<Report> {
 
 /// The results of a measurement.
 pub(crate) fn report(
-    load: &Load,
+    load: &Workload,
     elapsed: Duration,
     client_cpu: f64,
     broker_cpu: Option<f64>,
-    tally: &Tally,
-) -> Report {
+    tally: &LoadStats,
+) -> LoadReport {
     let seconds = elapsed.as_secs_f64();
     let ms = |q: f64| tally.latency.value_at_quantile(q) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
     let lateness = load
         .rate
         .map(|_| tally.lateness.value_at_quantile(0.99) as f64 / 1000.0);
-    Report {
+    LoadReport {
         connections: load.connections,
         window: load.window,
         seconds,
@@ -483,17 +493,17 @@ fn timespec(time: Duration) -> Timespec {
     }
 }
 
-struct Generator<'a> {
-    load: &'a Load,
+struct LoadGenerator<'a> {
+    load: &'a Workload,
     poll: OwnedFd,
-    links: Vec<Link>,
+    links: Vec<LoadConnection>,
     counter: u64,
     next_due: Instant,
     /// The connection that sends next in an open loop.
     turn: usize,
 }
 
-impl Generator<'_> {
+impl LoadGenerator<'_> {
     fn in_flight(&self) -> usize {
         self.links
             .iter()
@@ -516,7 +526,7 @@ impl Generator<'_> {
     }
 
     /// Open loop: sends all requests that are due while there are free slots, on the connections in turns.
-    fn send_due(&mut self, now: Instant, tally: &mut Tally) -> Result<()> {
+    fn send_due(&mut self, now: Instant, tally: &mut LoadStats) -> Result<()> {
         let Some(rate) = self.load.rate else {
             return Ok(());
         };
@@ -544,16 +554,16 @@ impl Generator<'_> {
         Ok(())
     }
 
-    fn serve(&mut self, n: usize, tally: &mut Tally, go_on: bool) -> Result<()> {
+    fn serve(&mut self, n: usize, tally: &mut LoadStats, go_on: bool) -> Result<()> {
         let link = &mut self.links[n];
         link.socket.read(&mut link.input, &mut link.filled)?;
         let (now, mut at) = (Instant::now(), 0);
-        while let Some((answer, used)) = Answer::take(&link.input[at..link.filled])? {
+        while let Some((answer, used)) = ResponseView::take(&link.input[at..link.filled])? {
             at += used;
             let Some(slot) = link.slots.get_mut(answer.slot as usize) else {
                 bail!("an answer for slot {}", answer.slot)
             };
-            if let Kind::Pop {
+            if let WorkloadKind::Pop {
                 acknowledge: true, ..
             } = self.load.kind
                 && answer.code == 0
@@ -574,7 +584,7 @@ impl Generator<'_> {
                     continue;
                 }
             }
-            if matches!(self.load.kind, Kind::Transactions { .. })
+            if matches!(self.load.kind, WorkloadKind::Transactions { .. })
                 && answer.code == 0
                 && end_transaction(&answer, &mut link.output)
             {
@@ -583,8 +593,10 @@ impl Generator<'_> {
             let micros = now.saturating_duration_since(slot.due).as_micros() as u64;
             link.idle.push(answer.slot);
             let messages = match self.load.kind {
-                Kind::Send { .. } | Kind::Transactions { .. } => u64::from(answer.code == 0),
-                Kind::Pull { .. } => {
+                WorkloadKind::Send { .. } | WorkloadKind::Transactions { .. } => {
+                    u64::from(answer.code == 0)
+                }
+                WorkloadKind::Pull { .. } => {
                     let (from, next) = (link.offset, answer.field("nextBeginOffset"));
                     // At the end of the queue, pulls start again at its beginning.
                     link.offset = match (answer.code, next, answer.field("maxOffset")) {
@@ -599,7 +611,7 @@ impl Generator<'_> {
                         _ => 0,
                     }
                 }
-                Kind::Pop { acknowledge, .. } => match (answer.code, acknowledge) {
+                WorkloadKind::Pop { acknowledge, .. } => match (answer.code, acknowledge) {
                     (0, true) => slot.popped.0,
                     (0, false) => answer.records(),
                     _ => 0,
@@ -607,7 +619,8 @@ impl Generator<'_> {
             };
             tally.messages += messages;
             if messages == 0
-                && !(answer.code == QUEUE_END && matches!(self.load.kind, Kind::Pull { .. }))
+                && !(answer.code == QUEUE_END
+                    && matches!(self.load.kind, WorkloadKind::Pull { .. }))
             {
                 tally.failures += 1;
                 tally.first_failure.get_or_insert_with(|| answer.remark());
@@ -691,9 +704,9 @@ mod tests {
         at
     }
 
-    fn load(rate: Option<f64>) -> Load {
-        Load {
-            kind: Kind::Send { body_size: 100 },
+    fn load(rate: Option<f64>) -> Workload {
+        Workload {
+            kind: WorkloadKind::Send { body_size: 100 },
             broker: echo_broker(),
             connections: 2,
             window: 4,
@@ -702,7 +715,7 @@ mod tests {
             warmup: Duration::from_millis(20),
             duration: Duration::from_millis(200),
             broker_pids: vec![std::process::id()],
-            ..Load::sends(([127, 0, 0, 1], 0).into(), 2, 4)
+            ..Workload::sends(([127, 0, 0, 1], 0).into(), 2, 4)
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use remoting::tls::{Settings, Tls};
+use remoting::tls::{TlsContext, TlsSettings};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, ProtocolVersion};
 
@@ -14,19 +14,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings of a client that accepts every certificate.
 pub(crate) fn encrypted() -> Result<Arc<ClientConfig>> {
-    let tls = Tls::of_client(Settings {
+    let tls = TlsContext::for_client(TlsSettings {
         connect: true,
-        ..Settings::default()
+        ..TlsSettings::default()
     })?;
     tls.client_config().context("a client with TLS")
 }
 
-pub(crate) struct Socket {
+pub(crate) struct NonBlockingSocket {
     tcp: TcpStream,
     tls: Option<Box<ClientConnection>>,
 }
 
-impl Socket {
+impl NonBlockingSocket {
     /// Opens a connection, encrypted with TLS 1.3 if there are settings for it.
     pub(crate) fn connect(at: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
         let mut tcp = TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)

@@ -3,8 +3,10 @@
 //! `answers` asks name servers and brokers, and keeps the answers for all browsers together. `pages` makes the data
 //! of each page out of them, as plain functions. `web` serves this data as HTML or JSON.
 
-mod answers;
+mod cache;
 mod pages;
 mod web;
 
-pub use web::{DEFAULT_PORT, HeaderName, IpNet, Proxy, Settings, is_path, network, serve};
+pub use web::{
+    AuthProxy, ConsoleSettings, DEFAULT_PORT, HeaderName, IpNet, is_valid_base_path, network, serve,
+};

@@ -2,34 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 
-use super::{admin, admin_of, masters_of};
-use crate::cli::Global;
-use crate::output::Format;
+use super::{admin, broker_admin, masters_of};
+use crate::cli::GlobalArgs;
+use crate::output::OutputFormat;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BrokerCommand {
     /// Show a broker's counters and load
-    Status(StatusArgs),
+    Status(BrokerStatusArgs),
     /// Show a broker's current configuration, or change it with KEY=VALUE
-    Config(ConfigArgs),
+    Config(BrokerConfigArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct StatusArgs {
+pub(crate) struct BrokerStatusArgs {
     #[command(flatten)]
-    which: Which,
+    which: BrokerSelector,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ConfigArgs {
+pub(crate) struct BrokerConfigArgs {
     #[command(flatten)]
-    which: Which,
+    which: BrokerSelector,
     /// Change these keys in the running broker
     #[arg(value_name = "KEY=VALUE")]
     changes: Vec<String>,
@@ -37,11 +37,11 @@ pub(crate) struct ConfigArgs {
     #[arg(short = 'k', long, value_name = "TEXT")]
     key: Option<String>,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-struct Which {
+struct BrokerSelector {
     /// Broker address, host:port (default: every master)
     #[arg(short = 'b', long = "broker", value_name = "ADDR")]
     address: Option<String>,
@@ -50,8 +50,8 @@ struct Which {
     name: Option<String>,
 }
 
-impl Which {
-    async fn addresses(&self, admin: &Admin) -> Result<Vec<String>> {
+impl BrokerSelector {
+    async fn addresses(&self, admin: &AdminClient) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
@@ -67,15 +67,15 @@ impl Which {
     }
 
     /// With an address no name server is needed.
-    fn admin(&self, global: &Global) -> Result<Admin> {
+    fn admin(&self, global: &GlobalArgs) -> Result<AdminClient> {
         match &self.address {
-            Some(address) => Ok(admin_of(address)),
+            Some(address) => Ok(broker_admin(address)),
             None => Ok(admin(&global.name_servers()?)),
         }
     }
 }
 
-pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Result<()> {
+pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<()> {
     match command {
         BrokerCommand::Status(args) => {
             let admin = args.which.admin(global)?;
@@ -93,7 +93,7 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Result<()> {
                 let changes = args
                     .changes
                     .iter()
-                    .map(|c| change(c))
+                    .map(|c| parse_key_value(c))
                     .collect::<Result<BTreeMap<_, _>>>()?;
                 for address in addresses {
                     let remark = admin.update_broker_config(&address, &changes).await?;
@@ -114,7 +114,7 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Result<()> {
     }
 }
 
-fn change(text: &str) -> Result<(String, String)> {
+fn parse_key_value(text: &str) -> Result<(String, String)> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.trim().to_owned()))

@@ -1,34 +1,34 @@
 //! The command `cluster list`, which shows the same as mqadmin's clusterList.
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::{admin, block_on};
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterCommand {
     /// Show all clusters with their brokers, addresses and load
-    List(ListArgs),
+    List(ClusterListArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct ClusterListArgs {
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
-impl ListArgs {
-    pub(crate) fn new(output: Format) -> Self {
+impl ClusterListArgs {
+    pub(crate) fn new(output: OutputFormat) -> Self {
         Self { output }
     }
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Broker {
+struct BrokerRow {
     cluster: String,
     broker_name: String,
     broker_id: i64,
@@ -63,7 +63,7 @@ pub(crate) fn print_list(name_servers: &str) -> Result<()> {
     })
 }
 
-async fn brokers(admin: &Admin) -> Result<Vec<Broker>> {
+async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
     let info = admin.cluster_info().await?;
     let mut brokers = Vec::new();
     for (cluster, names) in &info.cluster_addr_table {
@@ -82,7 +82,7 @@ async fn brokers(admin: &Admin) -> Result<Vec<Broker>> {
                         .and_then(|n| n.parse().ok())
                         .unwrap_or(0.0)
                 };
-                brokers.push(Broker {
+                brokers.push(BrokerRow {
                     cluster: cluster.clone(),
                     broker_name: data.broker_name.clone(),
                     broker_id: *id,
@@ -99,8 +99,8 @@ async fn brokers(admin: &Admin) -> Result<Vec<Broker>> {
     Ok(brokers)
 }
 
-fn table(brokers: &[Broker]) -> Table {
-    let mut table = Table::new([
+fn table(brokers: &[BrokerRow]) -> TextTable {
+    let mut table = TextTable::new([
         "#Cluster Name",
         "#Broker Name",
         "#BID",

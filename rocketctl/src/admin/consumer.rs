@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin::{Admin, Error, behind, is_system_group};
+use admin::{AdminClient, AdminError, consumer_lag, is_system_group};
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::{ConsumeStats, MessageQueue};
@@ -10,36 +10,36 @@ use protocol::response_code;
 use serde_json::{Value, json};
 
 use super::{admin, masters_of};
-use crate::output::{Format, Table, time};
+use crate::output::{OutputFormat, TextTable, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ConsumerCommand {
     /// Show the offsets of a group for each queue; without --group the totals of all groups
-    Progress(ProgressArgs),
+    Progress(ConsumerProgressArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ProgressArgs {
+pub(crate) struct ConsumerProgressArgs {
     #[arg(short = 'g', long)]
     group: Option<String>,
     #[arg(short = 't', long, requires = "group")]
     topic: Option<String>,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<()> {
     let admin = admin(name_servers);
     let ConsumerCommand::Progress(args) = command;
     match &args.group {
-        Some(group) => one(&admin, group, &args).await,
-        None => all(&admin, args.output).await,
+        Some(group) => show_group(&admin, group, &args).await,
+        None => show_all_groups(&admin, args.output).await,
     }
 }
 
 /// The statistics of a group from all brokers; `None` if no broker knows the group.
 pub(crate) async fn stats(
-    admin: &Admin,
+    admin: &AdminClient,
     group: &str,
     topic: Option<&str>,
 ) -> Result<Option<ConsumeStats>> {
@@ -52,7 +52,7 @@ pub(crate) async fn stats(
                 sum.offset_table.extend(stats.offset_table);
             }
             // This broker does not know the group.
-            Err(Error::Refused {
+            Err(AdminError::Refused {
                 code:
                     response_code::CONSUMER_NOT_ONLINE
                     | response_code::SUBSCRIPTION_GROUP_NOT_EXIST
@@ -65,7 +65,7 @@ pub(crate) async fn stats(
     Ok(sum)
 }
 
-async fn one(admin: &Admin, group: &str, args: &ProgressArgs) -> Result<()> {
+async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {
     let Some(stats) = stats(admin, group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")
     };
@@ -81,9 +81,9 @@ async fn one(admin: &Admin, group: &str, args: &ProgressArgs) -> Result<()> {
             (queue, row)
         })
         .collect();
-    let json = json!({"group": group, "consumeTps": stats.consume_tps, "diffTotal": behind(&stats), "queues": rows.iter().map(|(_, r)| r).collect::<Vec<_>>()});
+    let json = json!({"group": group, "consumeTps": stats.consume_tps, "diffTotal": consumer_lag(&stats), "queues": rows.iter().map(|(_, r)| r).collect::<Vec<_>>()});
     args.output.show(&json, || {
-        let mut table = Table::new([
+        let mut table = TextTable::new([
             "#Topic",
             "#Broker Name",
             "#QID",
@@ -107,12 +107,12 @@ async fn one(admin: &Admin, group: &str, args: &ProgressArgs) -> Result<()> {
         say!(
             "\nConsume TPS: {:.2}\nConsume Diff Total: {}",
             stats.consume_tps,
-            behind(&stats)
+            consumer_lag(&stats)
         );
     })
 }
 
-async fn all(admin: &Admin, output: Format) -> Result<()> {
+async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
     let masters = masters_of(admin, None).await?;
     let mut groups = BTreeSet::new();
     for address in masters.values() {
@@ -134,11 +134,14 @@ async fn all(admin: &Admin, output: Format) -> Result<()> {
             }
         }
         let stats = stats(admin, &group, None).await?.unwrap_or_default();
-        found.insert(group, (members.len(), stats.consume_tps, behind(&stats)));
+        found.insert(
+            group,
+            (members.len(), stats.consume_tps, consumer_lag(&stats)),
+        );
     }
     let json: Vec<Value> = found.iter().map(|(g, (count, tps, diff))| json!({"group": g, "count": count, "consumeTps": tps, "diffTotal": diff})).collect();
     output.show(&json, || {
-        let mut table = Table::new(["#Group", "#Count", "#TPS", "#Diff Total"]);
+        let mut table = TextTable::new(["#Group", "#Count", "#TPS", "#Diff Total"]);
         for (group, (count, tps, diff)) in &found {
             let count = if *count == 0 {
                 "OFFLINE".to_owned()

@@ -1,36 +1,36 @@
 //! The commands `message view` and `message query`.
 
-use admin::{Admin, Message};
+use admin::{AdminClient, MessageExt};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::TopicRouteData;
 use protocol::message::MessageId;
 use serde_json::{Value, json};
 
-use super::{admin, reachable, route};
+use super::{admin, route, select_broker_addr};
 use crate::message::shown_body;
-use crate::output::{Format, Table, harmless, time};
+use crate::output::{OutputFormat, TextTable, sanitize, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MessageCommand {
     /// Show a message by its id: an offset id, or with --topic the unique id that producers print
-    View(ViewArgs),
+    View(MessageViewArgs),
     /// Find messages by key
-    Query(QueryArgs),
+    Query(MessageQueryArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ViewArgs {
+pub(crate) struct MessageViewArgs {
     id: String,
     /// The topic; needed for a unique id
     #[arg(short = 't', long)]
     topic: Option<String>,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct QueryArgs {
+pub(crate) struct MessageQueryArgs {
     #[arg(short = 't', long)]
     topic: String,
     #[arg(short = 'k', long)]
@@ -38,7 +38,7 @@ pub(crate) struct QueryArgs {
     #[arg(long, default_value_t = 64)]
     max: i32,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<()> {
@@ -77,7 +77,8 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             let found = query(&admin, &route, &args.topic, &args.key, args.max, false).await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {
-                let mut table = Table::new(["#Message ID", "#QID", "#Offset", "#Stored", "#Body"]);
+                let mut table =
+                    TextTable::new(["#Message ID", "#QID", "#Offset", "#Stored", "#Body"]);
                 for m in &found {
                     let unique = m.properties.get("UNIQ_KEY").unwrap_or(&m.msg_id).clone();
                     table.row([
@@ -85,7 +86,7 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
                         m.queue_id.to_string(),
                         m.queue_offset.to_string(),
                         time(m.store_timestamp),
-                        harmless(&shown_body(m, 60)).into_owned(),
+                        sanitize(&shown_body(m, 60)).into_owned(),
                     ]);
                 }
                 table.print();
@@ -96,16 +97,16 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
 
 /// Asks every broker that has queues of the topic.
 pub(crate) async fn query(
-    admin: &Admin,
+    admin: &AdminClient,
     route: &TopicRouteData,
     topic: &str,
     key: &str,
     max: i32,
     unique: bool,
-) -> Result<Vec<Message>> {
+) -> Result<Vec<MessageExt>> {
     let mut found = Vec::new();
     for broker in &route.broker_datas {
-        let Some(address) = reachable(route, &broker.broker_name) else {
+        let Some(address) = select_broker_addr(route, &broker.broker_name) else {
             continue;
         };
         found.extend(
@@ -119,7 +120,7 @@ pub(crate) async fn query(
     Ok(found)
 }
 
-pub(crate) fn value(m: &Message) -> Value {
+pub(crate) fn value(m: &MessageExt) -> Value {
     json!({
         "offsetId": m.msg_id,
         "uniqueId": m.properties.get("UNIQ_KEY"),
@@ -139,7 +140,7 @@ pub(crate) fn value(m: &Message) -> Value {
     })
 }
 
-fn print(m: &Message) {
+fn print(m: &MessageExt) {
     let property = |name: &str| m.properties.get(name).cloned().unwrap_or_default();
     let rows = [
         ("OffsetID:", m.msg_id.clone()),
@@ -159,6 +160,6 @@ fn print(m: &Message) {
         ("Message Body:", shown_body(m, usize::MAX)),
     ];
     for (name, value) in rows {
-        say!("{name:<20} {}", harmless(&value));
+        say!("{name:<20} {}", sanitize(&value));
     }
 }

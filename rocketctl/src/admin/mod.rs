@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use admin::{Admin, masters};
-pub(crate) use admin::{MASTER_ID, reachable};
+use admin::{AdminClient, masters};
+pub(crate) use admin::{MASTER_ID, select_broker_addr};
 use anyhow::{Context, Result};
 use protocol::body::{ClusterInfo, TopicRouteData};
 use remoting::{ClientConfig, RemotingClient};
@@ -29,7 +29,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// As whom this process connects to servers.
 #[derive(Clone, Default)]
-pub(crate) struct Identity {
+pub(crate) struct ClientIdentity {
     /// What the user says.
     pub(crate) given: ClientConfig,
     /// The local clusters, whose users and certificates need not be given.
@@ -38,10 +38,10 @@ pub(crate) struct Identity {
     pub(crate) local_first: bool,
 }
 
-static IDENTITY: Mutex<Option<Identity>> = Mutex::new(None);
+static IDENTITY: Mutex<Option<ClientIdentity>> = Mutex::new(None);
 
 /// Sets how [`client`] connects.
-pub(crate) fn connect_as(identity: Identity) {
+pub(crate) fn connect_as(identity: ClientIdentity) {
     *IDENTITY.lock() = Some(identity);
 }
 
@@ -61,18 +61,18 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
     config
 }
 
-pub(crate) fn admin(name_servers: &str) -> Admin {
-    Admin::new(RemotingClient::new(client(name_servers)), name_servers)
+pub(crate) fn admin(name_servers: &str) -> AdminClient {
+    AdminClient::new(RemotingClient::new(client(name_servers)), name_servers)
 }
 
 /// For requests to one broker, without name servers.
-pub(crate) fn admin_of(broker: &str) -> Admin {
-    Admin::new(RemotingClient::new(client(broker)), "")
+pub(crate) fn broker_admin(broker: &str) -> AdminClient {
+    AdminClient::new(RemotingClient::new(client(broker)), "")
 }
 
 /// The masters of a cluster, or of all clusters if none is given.
 pub(crate) async fn masters_of(
-    admin: &Admin,
+    admin: &AdminClient,
     cluster: Option<&str>,
 ) -> Result<BTreeMap<String, String>> {
     let info: ClusterInfo = admin.cluster_info().await?;
@@ -92,7 +92,7 @@ pub(crate) async fn masters_of(
 }
 
 /// The route of a topic, or an error if it does not exist.
-pub(crate) async fn route(admin: &Admin, topic: &str) -> Result<TopicRouteData> {
+pub(crate) async fn route(admin: &AdminClient, topic: &str) -> Result<TopicRouteData> {
     admin
         .topic_route(topic)
         .await?

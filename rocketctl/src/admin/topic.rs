@@ -7,22 +7,22 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
 
 use super::{MASTER_ID, admin, masters_of, route};
-use crate::output::{Format, Table};
+use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TopicCommand {
     /// Create or change a topic on every master of a cluster
-    Create(CreateArgs),
+    Create(TopicCreateArgs),
     /// List all topics
-    List(ListArgs),
+    List(TopicListArgs),
     /// Show the queues and brokers of a topic
-    Route(RouteArgs),
+    Route(TopicRouteArgs),
     /// Delete a topic and its messages from brokers and name servers
-    Delete(DeleteArgs),
+    Delete(TopicDeleteArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct CreateArgs {
+pub(crate) struct TopicCreateArgs {
     topic: String,
     /// Number of queues on each broker
     #[arg(short = 'q', long, default_value_t = 8)]
@@ -47,25 +47,25 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct TopicListArgs {
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Also show topics that brokers create for themselves
     #[arg(short = 'a', long)]
     all: bool,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct RouteArgs {
+pub(crate) struct TopicRouteArgs {
     topic: String,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct DeleteArgs {
+pub(crate) struct TopicDeleteArgs {
     topic: String,
     #[arg(short = 'c', long)]
     cluster: Option<String>,
@@ -125,7 +125,7 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
         TopicCommand::Route(args) => {
             let route = route(&admin, &args.topic).await?;
             args.output.show(&route, || {
-                let mut table = Table::new([
+                let mut table = TextTable::new([
                     "BROKER",
                     "CLUSTER",
                     "READ QUEUES",

@@ -3,31 +3,31 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, IsTerminal as _};
 
-use admin::{Admin, TOOLS_GROUP, is_valid_name};
+use admin::{AdminClient, TOOLS_GROUP, is_valid_name};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
-use super::{admin, admin_of, masters_of};
-use crate::cli::Global;
-use crate::output::{Format, Table};
+use super::{admin, broker_admin, masters_of};
+use crate::cli::GlobalArgs;
+use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum UserCommand {
     /// Create a user on every master of a cluster. The password comes from --password-file or from standard input
-    Create(CreateArgs),
+    Create(UserCreateArgs),
     /// List users and their permissions
-    List(ListArgs),
+    List(UserListArgs),
     /// Delete a user with all permissions
-    Delete(DeleteArgs),
+    Delete(UserDeleteArgs),
     /// Copy users and permissions from a broker, for example of Apache RocketMQ 5.3
-    Import(ImportArgs),
+    Import(UserImportArgs),
 }
 
 /// Which brokers get the change. Slaves copy it from their masters.
 #[derive(Args, Debug)]
-pub(crate) struct Target {
+pub(crate) struct TargetBrokers {
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Only the broker with this address, host:port
@@ -36,7 +36,7 @@ pub(crate) struct Target {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct CreateArgs {
+pub(crate) struct UserCreateArgs {
     user: String,
     /// File with the password, without other lines
     #[arg(long, value_name = "FILE")]
@@ -51,37 +51,40 @@ pub(crate) struct CreateArgs {
     #[arg(long = "consume", value_name = "TOPIC:GROUP", value_delimiter = ',')]
     consume: Vec<String>,
     #[command(flatten)]
-    target: Target,
+    target: TargetBrokers,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct UserListArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetBrokers,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct DeleteArgs {
+pub(crate) struct UserDeleteArgs {
     user: String,
     #[command(flatten)]
-    target: Target,
+    target: TargetBrokers,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ImportArgs {
+pub(crate) struct UserImportArgs {
     /// The broker that has the users, host:port
     #[arg(long, value_name = "ADDR")]
     from: String,
     #[command(flatten)]
-    target: Target,
+    target: TargetBrokers,
 }
 
 /// The masters that get a change, or that are asked.
-async fn masters(global: &Global, target: &Target) -> Result<(Admin, Vec<String>)> {
+async fn masters(
+    global: &GlobalArgs,
+    target: &TargetBrokers,
+) -> Result<(AdminClient, Vec<String>)> {
     if let Some(address) = &target.broker {
-        return Ok((admin_of(address), vec![address.clone()]));
+        return Ok((broker_admin(address), vec![address.clone()]));
     }
     let admin = admin(&global.name_servers()?);
     let masters = masters_of(&admin, target.cluster.as_deref()).await?;
@@ -91,7 +94,7 @@ async fn masters(global: &Global, target: &Target) -> Result<(Admin, Vec<String>
     }
 }
 
-pub(crate) async fn run(global: &Global, command: UserCommand) -> Result<()> {
+pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Create(args) => create(global, args).await,
         UserCommand::List(args) => list(global, args).await,
@@ -117,7 +120,7 @@ pub(crate) async fn run(global: &Global, command: UserCommand) -> Result<()> {
 }
 
 /// There is no option for the password itself, because others could read it in the list of processes.
-fn password(args: &CreateArgs) -> Result<String> {
+fn password(args: &UserCreateArgs) -> Result<String> {
     let text = match &args.password_file {
         Some(path) => std::fs::read_to_string(path)
             .with_context(|| format!("cannot read {}", path.display()))?,
@@ -146,9 +149,9 @@ fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     }
 }
 
-fn permissions(args: &CreateArgs) -> Result<Vec<PolicyEntryInfo>> {
+fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     /// Consumers also ask where a queue begins and ends.
-    const CONSUMES: [&str; 2] = ["Sub", "Get"];
+    const CONSUMER_ACTIONS: [&str; 2] = ["Sub", "Get"];
     let entry = |resource, actions: &[&str]| PolicyEntryInfo {
         actions: actions.iter().map(|action| (*action).to_owned()).collect(),
         decision: "Allow".to_owned(),
@@ -169,13 +172,13 @@ fn permissions(args: &CreateArgs) -> Result<Vec<PolicyEntryInfo>> {
         // There is one entry for each resource.
         match entries.iter_mut().find(|entry| entry.resource == topic) {
             Some(entry) if entry.actions == ["Pub"] => {
-                entry.actions.extend(CONSUMES.map(str::to_owned));
+                entry.actions.extend(CONSUMER_ACTIONS.map(str::to_owned));
             }
             Some(_) => {}
-            None => entries.push(entry(topic, &CONSUMES)),
+            None => entries.push(entry(topic, &CONSUMER_ACTIONS)),
         }
         // Tools and the console read messages as this group.
-        for (group, actions) in [(group, &CONSUMES[..]), (TOOLS_GROUP, &["Sub"])] {
+        for (group, actions) in [(group, &CONSUMER_ACTIONS[..]), (TOOLS_GROUP, &["Sub"])] {
             let group = format!("Group:{group}");
             if !entries.iter().any(|entry| entry.resource == group) {
                 entries.push(entry(group, actions));
@@ -185,7 +188,7 @@ fn permissions(args: &CreateArgs) -> Result<Vec<PolicyEntryInfo>> {
     Ok(entries)
 }
 
-async fn create(global: &Global, args: CreateArgs) -> Result<()> {
+async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     if args.user.trim().is_empty() || args.user.trim() != args.user {
         bail!("{:?} is not the name of a user", args.user);
     }
@@ -212,7 +215,7 @@ async fn create(global: &Global, args: CreateArgs) -> Result<()> {
         say!("created {} on {master}", args.user);
         // Whoever may create users may still not read the configuration.
         if let Ok(config) = admin.broker_config(&master).await
-            && let Some(why) = without_effect(&config.values)
+            && let Some(why) = auth_disabled_reason(&config.values)
         {
             eprintln!("{master} does not use its users yet: {why}");
         }
@@ -221,7 +224,7 @@ async fn create(global: &Global, args: CreateArgs) -> Result<()> {
 }
 
 /// Why a broker does not ask its users for their passwords.
-fn without_effect(config: &BTreeMap<String, String>) -> Option<&'static str> {
+fn auth_disabled_reason(config: &BTreeMap<String, String>) -> Option<&'static str> {
     let is_on = |key: &str| config.get(key).is_some_and(|value| value == "true");
     if is_on("authenticationEnabled") {
         None
@@ -232,7 +235,7 @@ fn without_effect(config: &BTreeMap<String, String>) -> Option<&'static str> {
     }
 }
 
-async fn list(global: &Global, args: ListArgs) -> Result<()> {
+async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
     let mut all = Vec::new();
     for master in &masters {
@@ -253,7 +256,7 @@ async fn list(global: &Global, args: ListArgs) -> Result<()> {
         })
         .collect();
     args.output.show(&rows, || {
-        let mut table = Table::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
+        let mut table = TextTable::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
         for (broker, user, policies) in &all {
             let entries = policies.iter().flat_map(|policy| &policy.entries);
             let entries: Vec<String> = entries
@@ -271,7 +274,7 @@ async fn list(global: &Global, args: ListArgs) -> Result<()> {
     })
 }
 
-async fn import(global: &Global, args: ImportArgs) -> Result<()> {
+async fn import(global: &GlobalArgs, args: UserImportArgs) -> Result<()> {
     let (admin, masters) = masters(global, &args.target).await?;
     for master in masters {
         let (copied, all) = admin.copy_missing_users(&args.from, &master).await?;
@@ -298,13 +301,16 @@ mod tests {
                 .map(|key| ((*key).to_owned(), "true".to_owned()));
             values.collect()
         };
-        assert_eq!(without_effect(&config(&["authenticationEnabled"])), None);
+        assert_eq!(
+            auth_disabled_reason(&config(&["authenticationEnabled"])),
+            None
+        );
         assert!(
-            without_effect(&config(&["aclEnable"]))
+            auth_disabled_reason(&config(&["aclEnable"]))
                 .unwrap()
                 .contains("plain_acl")
         );
-        assert!(without_effect(&config(&[])).is_some());
+        assert!(auth_disabled_reason(&config(&[])).is_some());
     }
 
     #[test]

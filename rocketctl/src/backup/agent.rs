@@ -15,36 +15,36 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::IntoResponse;
 use axum::routing::{get, put};
-use backup::{Error, Named, Objects, Source};
+use backup::{BackupError, BackupRepository, BackupSource, NamedBackup};
 use parking_lot::Mutex;
 use remoting::listen;
-use remoting::metrics::{Labels, Page};
-use remoting::signature::Secret;
+use remoting::metrics::{MetricLabels, MetricsPage};
+use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
-use super::{CreateArgs, before, now_ms, report};
+use super::{BackupCreateArgs, before, now_ms, report};
 use crate::output::time;
 
 /// With `--keep`, old backups are deleted in this interval.
-const PRUNE_EVERY: Duration = Duration::from_secs(3600);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// A backup with a name begins this long after the request, so that it has all messages and offsets from before. A broker
 /// syncs its log at least every 10 s (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
-const SYNCED_AFTER: Duration = Duration::from_secs(11);
+const SYNC_DELAY: Duration = Duration::from_secs(11);
 /// Pause after the first failure. It grows with each further one, up to the interval of the backups.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the last backup waits for the end of the broker, which gets the signal to stop at the same time.
-const BROKER_END: Duration = Duration::from_secs(40);
+const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Limit for the last backup. A restart of the broker waits for it.
-const LAST_BACKUP: Duration = Duration::from_secs(10);
+const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which the last backup looks whether the broker has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A backup may be this late before somebody is told.
-const LATE: Duration = Duration::from_secs(600);
+const OVERDUE_GRACE: Duration = Duration::from_secs(600);
 /// The store has this file while a broker uses it.
-const IN_USE: &str = "abort";
+const ABORT_FILE: &str = "abort";
 /// The variable with the secret that the operator shares with the pods of a cluster with users.
 const SECRET: &str = "ROCKETMQ_SECRET_KEY";
 /// Limit of names that are remembered. The object store has them all.
@@ -53,7 +53,7 @@ const MAX_NAMES: usize = 256;
 /// What a request asks for: `PUT /backups/NAME?id=…&keepSeconds=…`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wish {
+struct BackupRequest {
     /// Who asks. The same request again gets the same backup.
     id: String,
     /// How long the backup is kept. Default: for ever.
@@ -63,16 +63,16 @@ struct Wish {
 /// The answer to such a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Progress {
+pub(crate) struct BackupResponse {
     /// The backup, when it is made.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) backup: Option<Named>,
+    pub(crate) backup: Option<NamedBackup>,
     /// Why the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
 }
 
-impl Progress {
+impl BackupResponse {
     fn json(&self) -> impl IntoResponse + use<> {
         let text = serde_json::to_string(self).unwrap_or_default();
         ([(CONTENT_TYPE, "application/json")], text)
@@ -81,7 +81,7 @@ impl Progress {
 
 /// What is known since the start of this process.
 #[derive(Debug, Default)]
-struct Known {
+struct AgentStatus {
     every: Duration,
     /// Start of this process, in milliseconds since 1970.
     since: i64,
@@ -97,27 +97,27 @@ struct Known {
     conflict: bool,
     /// Where the backups are.
     url: String,
-    /// [`backup::Created::copied`] of the last attempt.
+    /// [`backup::BackupSummary::copied`] of the last attempt.
     copied: Option<u64>,
     /// When the last attempt began.
     began: Option<Instant>,
-    names: BTreeMap<String, Asked>,
+    names: BTreeMap<String, RequestedBackup>,
 }
 
 /// A backup with a name that somebody asks for.
 #[derive(Debug)]
-struct Asked {
-    wish: Wish,
+struct RequestedBackup {
+    request: BackupRequest,
     at: Instant,
-    done: Option<Named>,
+    done: Option<NamedBackup>,
     /// Another backup has the name, so this one gets none.
     taken: bool,
 }
 
-impl Known {
+impl AgentStatus {
     /// Why there was no backup for too long. The alert rule RocketMQBackupsFail has the same limit.
     fn overdue(&self, now_ms: i64) -> Option<String> {
-        let limit = i64::try_from((2 * self.every + LATE).as_millis()).unwrap_or(i64::MAX);
+        let limit = i64::try_from((2 * self.every + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
         let is_late = now_ms - self.saved.unwrap_or(self.since) > limit;
         let unknown = || match self.copied {
             Some(_) => format!(
@@ -140,17 +140,17 @@ impl Known {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    known: Mutex<Known>,
+struct AgentState {
+    status: Mutex<AgentStatus>,
     /// Requests for backups must be signed with this secret.
-    secret: Option<Secret>,
+    secret: Option<SigningKey>,
     /// Somebody asks for a backup now.
     asked: Notify,
 }
 
-impl Shared {
+impl AgentState {
     /// Whether the sender of a request may ask for a backup.
-    fn admits(&self, uri: &Uri, headers: &HeaderMap) -> bool {
+    fn is_authorized(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let Some(secret) = &self.secret else {
             return true;
         };
@@ -161,11 +161,11 @@ impl Shared {
         })
     }
 
-    fn ask(&self, name: &str, wish: Wish) -> Option<Progress> {
-        let mut known = self.known.lock();
+    fn request_backup(&self, name: &str, wish: BackupRequest) -> Option<BackupResponse> {
+        let mut known = self.status.lock();
         let error = known.error.clone();
         if let Some(asked) = known.names.get(name)
-            && asked.wish.id == wish.id
+            && asked.request.id == wish.id
         {
             let backup = asked.done.clone();
             let taken = || {
@@ -174,7 +174,7 @@ impl Shared {
                 )
             };
             let error = asked.taken.then(taken).or(error);
-            return Some(Progress { backup, error });
+            return Some(BackupResponse { backup, error });
         }
         if known.names.len() >= MAX_NAMES {
             known.names.retain(|_, asked| asked.done.is_none());
@@ -182,33 +182,33 @@ impl Shared {
         if known.names.len() >= MAX_NAMES {
             return None;
         }
-        let asked = Asked {
-            wish,
+        let asked = RequestedBackup {
+            request: wish,
             at: Instant::now(),
             done: None,
             taken: false,
         };
         known.names.insert(name.to_owned(), asked);
         self.asked.notify_one();
-        Some(Progress::default())
+        Some(BackupResponse::default())
     }
 
     /// The names that wait for a backup, each with the time until it may begin.
-    fn open(&self) -> Vec<(String, Wish, Duration)> {
-        let known = self.known.lock();
+    fn pending_requests(&self) -> Vec<(String, BackupRequest, Duration)> {
+        let known = self.status.lock();
         let open = known.names.iter().filter(|(_, asked)| asked.done.is_none());
         open.map(|(name, asked)| {
-            let rest = SYNCED_AFTER.saturating_sub(asked.at.elapsed());
-            (name.clone(), asked.wish.clone(), rest)
+            let rest = SYNC_DELAY.saturating_sub(asked.at.elapsed());
+            (name.clone(), asked.request.clone(), rest)
         })
         .collect()
     }
 
     /// The pause until the next backup, which may be needed earlier for a name.
-    fn pause(&self, planned: Duration) -> Duration {
-        let known = self.known.lock();
+    fn next_delay(&self, planned: Duration) -> Duration {
+        let known = self.status.lock();
         let open = known.names.values().filter(|asked| asked.done.is_none());
-        let due = open.map(|asked| asked.at + SYNCED_AFTER);
+        let due = open.map(|asked| asked.at + SYNC_DELAY);
         // Those that the last attempt included have failed with it.
         due.filter(|due| known.began.is_none_or(|began| *due > began))
             .map(|due| due.saturating_duration_since(Instant::now()))
@@ -216,8 +216,8 @@ impl Shared {
     }
 
     fn metrics(&self) -> String {
-        let known = self.known.lock();
-        let mut page = Page::new(Labels::new());
+        let known = self.status.lock();
+        let mut page = MetricsPage::new(MetricLabels::new());
         page.gauge(
             "rocketmq_backup_last_success_timestamp_seconds",
             "when the store was last saved completely, in seconds since 1970; until then, when the sidecar started",
@@ -244,46 +244,50 @@ impl Shared {
 
 /// The metrics of a sidecar that has just started.
 pub(super) fn metrics() -> String {
-    Shared::default().metrics()
+    AgentState::default().metrics()
 }
 
 /// Makes backups until the process gets a signal to stop.
-pub(super) async fn run(args: &CreateArgs, to: Objects, every: Duration) -> Result<()> {
+pub(super) async fn run(
+    args: &BackupCreateArgs,
+    to: BackupRepository,
+    every: Duration,
+) -> Result<()> {
     // The first process of a container ignores signals that it does not handle.
     let mut stop = signal(SignalKind::terminate()).context("no signals")?;
     let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared = Arc::new(Shared {
-        secret: secret.map(|text| Secret::new(&text)),
-        ..Shared::default()
+    let shared = Arc::new(AgentState {
+        secret: secret.map(|text| SigningKey::new(&text)),
+        ..AgentState::default()
     });
     {
-        let mut known = shared.known.lock();
+        let mut known = shared.status.lock();
         (known.every, known.since) = (every, now_ms());
         known.url.clone_from(&args.to);
     }
     if let Some(address) = args.listen {
         serve(address, shared.clone())?;
     }
-    let mut agent = Agent {
-        source: Source::new(args.store.clone(), args.commit_log.clone()),
+    let mut agent = BackupAgent {
+        source: BackupSource::new(args.store.clone(), args.commit_log.clone()),
         to,
         keep: args.keep,
         pruned: None,
         shared: shared.clone(),
     };
-    let mut pause = FIRST_PAUSE;
+    let mut pause = INITIAL_BACKOFF;
     loop {
         let began = Instant::now();
         let rest = async {
             // A new broker creates it soon.
-            let is_well = args.store.exists() && agent.round().await;
+            let is_well = args.store.exists() && agent.run_once().await;
             let rest = match is_well {
                 true => every.saturating_sub(began.elapsed()),
                 false => pause.min(every),
             };
-            pause = if is_well { FIRST_PAUSE } else { rest * 2 };
+            pause = if is_well { INITIAL_BACKOFF } else { rest * 2 };
             tokio::select! {
-                () = tokio::time::sleep(shared.pause(rest)) => {}
+                () = tokio::time::sleep(shared.next_delay(rest)) => {}
                 () = shared.asked.notified() => {}
             }
         };
@@ -292,15 +296,15 @@ pub(super) async fn run(args: &CreateArgs, to: Objects, every: Duration) -> Resu
             _ = stop.recv() => break,
         }
     }
-    if args.sidecar && !shared.known.lock().failed {
-        let in_use = args.store.join(IN_USE);
+    if args.sidecar && !shared.status.lock().failed {
+        let in_use = args.store.join(ABORT_FILE);
         let end = async {
             while in_use.exists() {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(BROKER_END, end).await;
-        if tokio::time::timeout(LAST_BACKUP, agent.round())
+        let _ = tokio::time::timeout(BROKER_EXIT_TIMEOUT, end).await;
+        if tokio::time::timeout(FINAL_BACKUP_TIMEOUT, agent.run_once())
             .await
             .is_err()
         {
@@ -310,20 +314,20 @@ pub(super) async fn run(args: &CreateArgs, to: Objects, every: Duration) -> Resu
     Ok(())
 }
 
-struct Agent {
-    source: Source,
-    to: Objects,
+struct BackupAgent {
+    source: BackupSource,
+    to: BackupRepository,
     keep: Option<Duration>,
     pruned: Option<Instant>,
-    shared: Arc<Shared>,
+    shared: Arc<AgentState>,
 }
 
-impl Agent {
+impl BackupAgent {
     /// Returns whether it worked.
-    async fn round(&mut self) -> bool {
+    async fn run_once(&mut self) -> bool {
         let made = self.back_up().await;
         let failed = made.is_err();
-        let conflict = matches!(made, Err(Error::OtherLog { .. }));
+        let conflict = matches!(made, Err(BackupError::OtherLog { .. }));
         let error = match made {
             Ok(()) => self.prune().await.err().map(|e| ("old backups remain", e)),
             Err(error) => Some(("no backup, will try again", error)),
@@ -333,7 +337,7 @@ impl Agent {
             eprintln!("{}  {error}", time(now_ms()));
             error
         });
-        let mut known = self.shared.known.lock();
+        let mut known = self.shared.status.lock();
         known.failures += u64::from(error.is_some());
         known.error = error;
         known.failed = failed;
@@ -341,8 +345,8 @@ impl Agent {
         known.error.is_none()
     }
 
-    async fn prune(&mut self) -> Result<(), Error> {
-        let is_due = self.pruned.is_none_or(|at| at.elapsed() >= PRUNE_EVERY);
+    async fn prune(&mut self) -> Result<(), BackupError> {
+        let is_due = self.pruned.is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL);
         if let Some(keep) = self.keep.filter(|_| is_due) {
             self.source.prune(&self.to, before(keep), now_ms()).await?;
             self.pruned = Some(Instant::now());
@@ -351,13 +355,13 @@ impl Agent {
     }
 
     /// Makes a backup and gives it the names that were asked for before.
-    async fn back_up(&mut self) -> Result<(), Error> {
+    async fn back_up(&mut self) -> Result<(), BackupError> {
         let (to, began) = (&self.to, now_ms());
-        self.shared.known.lock().began = Some(Instant::now());
-        let asked = self.shared.open();
+        self.shared.status.lock().began = Some(Instant::now());
+        let asked = self.shared.pending_requests();
         let created = self.source.back_up(to, began).await?;
         let failed_before = {
-            let mut known = self.shared.known.lock();
+            let mut known = self.shared.status.lock();
             known.uploaded += created.uploaded;
             known.record_success(began, created.copied);
             known.error.is_some()
@@ -377,9 +381,9 @@ impl Agent {
                     Some(self.source.name(to, &name, &wish.id, until).await?)
                 }
             };
-            let mut known = self.shared.known.lock();
+            let mut known = self.shared.status.lock();
             if let Some(asked) = known.names.get_mut(&name)
-                && asked.wish == wish
+                && asked.request == wish
             {
                 asked.taken = named.is_none();
                 asked.done = named;
@@ -389,30 +393,30 @@ impl Agent {
     }
 }
 
-fn serve(address: SocketAddr, shared: Arc<Shared>) -> Result<()> {
+fn serve(address: SocketAddr, shared: Arc<AgentState>) -> Result<()> {
     let (listener, _) =
         listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let listener = TcpListener::from_std(listener)?;
-    let metrics = async |State(shared): State<Arc<Shared>>| {
+    let metrics = async |State(shared): State<Arc<AgentState>>| {
         let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         ([(CONTENT_TYPE, kind)], shared.metrics())
     };
-    let ask = async |State(shared): State<Arc<Shared>>,
+    let ask = async |State(shared): State<Arc<AgentState>>,
                      uri: Uri,
                      headers: HeaderMap,
                      Path(name): Path<String>,
                      Query(wish)| {
-        if !shared.admits(&uri, &headers) {
+        if !shared.is_authorized(&uri, &headers) {
             return StatusCode::UNAUTHORIZED.into_response();
         }
-        match shared.ask(&name, wish) {
+        match shared.request_backup(&name, wish) {
             Some(progress) => progress.json().into_response(),
             None => StatusCode::TOO_MANY_REQUESTS.into_response(),
         }
     };
-    let state = async |State(shared): State<Arc<Shared>>| {
-        let error = shared.known.lock().overdue(now_ms());
-        Progress {
+    let state = async |State(shared): State<Arc<AgentState>>| {
+        let error = shared.status.lock().overdue(now_ms());
+        BackupResponse {
             backup: None,
             error,
         }
@@ -437,11 +441,11 @@ mod tests {
 
     #[test]
     fn a_failed_attempt_is_reported_when_the_last_backup_is_old() {
-        let mut known = Known {
+        let mut known = AgentStatus {
             every: Duration::from_secs(30),
             since: 1_000_000,
             error: Some("no bucket".to_owned()),
-            ..Known::default()
+            ..AgentStatus::default()
         };
         assert_eq!(known.overdue(1_660_000), None);
         assert_eq!(known.overdue(1_660_001).unwrap(), "no bucket");
@@ -451,9 +455,9 @@ mod tests {
 
     #[test]
     fn a_store_that_stays_behind_its_backup_is_reported() {
-        let mut state = Known {
+        let mut state = AgentStatus {
             url: "s3://b/pod".to_owned(),
-            ..Known::default()
+            ..AgentStatus::default()
         };
         state.record_success(0, Some(0));
         state.record_success(700_000, Some(0));
@@ -466,47 +470,54 @@ mod tests {
     fn with_a_secret_only_signed_requests_are_admitted() {
         let uri = Uri::from_static("/backups/a?id=1");
         let signed = |text: &str, by: &str| {
-            let signature = Secret::new(by).sign(text).parse().unwrap();
+            let signature = SigningKey::new(by).sign(text).parse().unwrap();
             HeaderMap::from_iter([(AUTHORIZATION, signature)])
         };
-        let open = Shared::default();
-        assert!(open.admits(&uri, &HeaderMap::new()));
-        let guarded = Shared {
-            secret: Some(Secret::new("x")),
-            ..Shared::default()
+        let open = AgentState::default();
+        assert!(open.is_authorized(&uri, &HeaderMap::new()));
+        let guarded = AgentState {
+            secret: Some(SigningKey::new("x")),
+            ..AgentState::default()
         };
-        assert!(guarded.admits(&uri, &signed("/backups/a?id=1", "x")));
+        assert!(guarded.is_authorized(&uri, &signed("/backups/a?id=1", "x")));
         for wrong in [
             HeaderMap::new(),
             signed("/backups/a?id=2", "x"),
             signed("/backups/a?id=1", "y"),
         ] {
-            assert!(!guarded.admits(&uri, &wrong));
+            assert!(!guarded.is_authorized(&uri, &wrong));
         }
     }
 
     #[test]
     fn a_name_is_asked_for_once_by_each_id() {
-        let shared = Shared::default();
-        let wish = |id: &str| Wish {
+        let shared = AgentState::default();
+        let wish = |id: &str| BackupRequest {
             id: id.to_owned(),
             keep_seconds: None,
         };
         for _ in 0..2 {
-            assert_eq!(shared.ask("a", wish("1")), Some(Progress::default()));
-            let open = shared.open();
+            assert_eq!(
+                shared.request_backup("a", wish("1")),
+                Some(BackupResponse::default())
+            );
+            let open = shared.pending_requests();
             assert_eq!(
                 (open[0].0.as_str(), &open[0].1, open.len()),
                 ("a", &wish("1"), 1)
             );
             let limit = Duration::from_secs(30);
-            assert!(open[0].2 > Duration::ZERO && shared.pause(limit) <= SYNCED_AFTER);
+            assert!(open[0].2 > Duration::ZERO && shared.next_delay(limit) <= SYNC_DELAY);
         }
-        shared.ask("a", wish("2"));
-        assert_eq!(shared.open()[0].1, wish("2"));
+        shared.request_backup("a", wish("2"));
+        assert_eq!(shared.pending_requests()[0].1, wish("2"));
         for number in 1..MAX_NAMES {
-            assert!(shared.ask(&format!("b{number}"), wish("1")).is_some());
+            assert!(
+                shared
+                    .request_backup(&format!("b{number}"), wish("1"))
+                    .is_some()
+            );
         }
-        assert_eq!(shared.ask("c", wish("1")), None);
+        assert_eq!(shared.request_backup("c", wish("1")), None);
     }
 }

@@ -8,34 +8,34 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::{Created, Named, Objects, Point, Source};
+use backup::{BackupRepository, BackupSource, BackupSummary, NamedBackup, RestorePoint};
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp, civil::DateTime};
 use operator_core::build::names;
 use serde::Serialize;
 
-use crate::output::{Format, time};
+use crate::output::{OutputFormat, time};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BackupCommand {
     /// Save a broker's store while the broker runs. Uploads only what no earlier backup has
-    Create(CreateArgs),
+    Create(BackupCreateArgs),
     /// List the times of all backups, and their names
-    List(ListArgs),
+    List(BackupListArgs),
     /// Read all objects that a restore needs, and compare their checksums
-    Verify(VerifyArgs),
+    Verify(BackupVerifyArgs),
     /// Restore a broker's store into an empty folder
-    Restore(RestoreArgs),
+    Restore(BackupRestoreArgs),
     /// Delete old backups
-    Prune(PruneArgs),
+    Prune(BackupPruneArgs),
     /// Fill the empty volume of a new cluster's broker from the backups of another cluster
     #[command(hide = true)]
-    RestorePod(pod::PodArgs),
+    RestorePod(pod::RestorePodArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct CreateArgs {
+pub(crate) struct BackupCreateArgs {
     /// The broker's store (storePathRootDir)
     #[arg(long, value_name = "FOLDER")]
     store: PathBuf,
@@ -63,16 +63,16 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct BackupListArgs {
     /// s3://bucket/folder, or a folder
     #[arg(long, value_name = "URL")]
     from: String,
     #[arg(short, long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct VerifyArgs {
+pub(crate) struct BackupVerifyArgs {
     /// s3://bucket/folder, or a folder
     #[arg(long, value_name = "URL")]
     from: String,
@@ -82,7 +82,7 @@ pub(crate) struct VerifyArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct RestoreArgs {
+pub(crate) struct BackupRestoreArgs {
     /// s3://bucket/folder, or a folder
     #[arg(long, value_name = "URL")]
     from: String,
@@ -102,7 +102,7 @@ pub(crate) struct RestoreArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct PruneArgs {
+pub(crate) struct BackupPruneArgs {
     /// s3://bucket/folder, or a folder
     #[arg(long, value_name = "URL")]
     from: String,
@@ -150,9 +150,9 @@ fn member(text: &str) -> Result<String> {
 }
 
 /// What the options `--at` and `--name` ask for.
-fn point(at: Option<Timestamp>, name: Option<&String>) -> Point {
+fn point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
     match name {
-        Some(name) => Point::Name(name.clone()),
+        Some(name) => RestorePoint::Name(name.clone()),
         None => at.map(Timestamp::as_millisecond).into(),
     }
 }
@@ -174,11 +174,11 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Create(args) => create(args).await,
         BackupCommand::List(args) => {
-            let from = Objects::open(&args.from)?;
+            let from = BackupRepository::open(&args.from)?;
             let mut names = from.names_by_time().await?;
             let times = backup::list(&from).await?.into_iter();
-            let rows: Vec<Listed> = times
-                .map(|time| Listed {
+            let rows: Vec<BackupListEntry> = times
+                .map(|time| BackupListEntry {
                     time,
                     names: names.remove(&time).unwrap_or_default(),
                 })
@@ -191,7 +191,7 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
         }
         BackupCommand::Verify(args) => {
             let at = args.at.map(Timestamp::as_millisecond);
-            let verified = backup::verify(&Objects::open(&args.from)?, at).await?;
+            let verified = backup::verify(&BackupRepository::open(&args.from)?, at).await?;
             if !verified.faults.is_empty() {
                 bail!(
                     "this backup cannot be restored:\n{}",
@@ -206,11 +206,11 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             Ok(())
         }
         BackupCommand::Restore(args) => {
-            let from = Objects::open(&args.from)?;
+            let from = BackupRepository::open(&args.from)?;
             let point = point(args.at, args.name.as_ref());
             let member = args.member.as_deref();
             let restored = match backup::restore(&from, &args.to, point, member).await {
-                Err(error @ backup::Error::OfGroup { .. }) => {
+                Err(error @ backup::BackupError::OfGroup { .. }) => {
                     return Err(error).context("add --member n0 for the member n0 of a new group");
                 }
                 restored => restored?,
@@ -236,9 +236,9 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             Ok(())
         }
         BackupCommand::Prune(args) => {
-            let from = Objects::open(&args.from)?;
+            let from = BackupRepository::open(&args.from)?;
             if let Some(name) = &args.name {
-                from.forget(name).await?;
+                from.remove_name(name).await?;
                 say!("no backup has the name {name} any more");
             }
             let Some(keep) = args.keep else {
@@ -256,17 +256,17 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
     }
 }
 
-async fn create(args: &CreateArgs) -> Result<()> {
-    let to = Objects::create(&args.to)?;
+async fn create(args: &BackupCreateArgs) -> Result<()> {
+    let to = BackupRepository::create(&args.to)?;
     if let Some(every) = args.every {
         return agent::run(args, to, every).await;
     }
     if let Some(name) = &args.name
         && let Some(other) = to.named(name).await?
     {
-        is_free(name, &other, &args.to, now_ms())?;
+        ensure_name_unused(name, &other, &args.to, now_ms())?;
     }
-    let mut source = Source::new(args.store.clone(), args.commit_log.clone());
+    let mut source = BackupSource::new(args.store.clone(), args.commit_log.clone());
     let created = source.back_up(&to, now_ms()).await?;
     report(&created, true);
     if let Some(name) = &args.name {
@@ -283,7 +283,7 @@ async fn create(args: &CreateArgs) -> Result<()> {
 }
 
 /// Refuses to take a name from a backup, which would then be deleted like all others.
-fn is_free(name: &str, other: &Named, url: &str, now_ms: i64) -> Result<()> {
+fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -> Result<()> {
     ensure!(
         other.keep_until.is_some_and(|until| until <= now_ms),
         "the backup of {} has the name {name} already, so no new one was made: choose another name, or free this one with \
@@ -295,13 +295,13 @@ fn is_free(name: &str, other: &Named, url: &str, now_ms: i64) -> Result<()> {
 
 /// A backup in the list.
 #[derive(Debug, Serialize)]
-struct Listed {
+struct BackupListEntry {
     /// When it began, in milliseconds since 1970.
     time: i64,
     names: Vec<String>,
 }
 
-impl Listed {
+impl BackupListEntry {
     fn line(&self) -> String {
         let line = format!("{}  {}", time(self.time), self.names.join(", "));
         line.trim_end().to_owned()
@@ -309,7 +309,7 @@ impl Listed {
 }
 
 /// Prints a line for a new backup, and with `always` also if nothing has changed.
-fn report(created: &Created, always: bool) {
+fn report(created: &BackupSummary, always: bool) {
     if let Some(missed) = &created.missed {
         eprintln!(
             "warning: the broker deleted {} of its log before they were saved; make backups more often than it deletes \
@@ -339,17 +339,19 @@ mod tests {
 
     #[test]
     fn a_name_stays_with_its_backup_until_its_time_is_over() {
-        let named = |until: Option<i64>| -> Named {
+        let named = |until: Option<i64>| -> NamedBackup {
             let named = serde_json::json!({
                 "manifest": "", "time": 0, "bytes": 0, "id": "", "keepUntil": until
             });
             serde_json::from_value(named).unwrap()
         };
-        let error = is_free("a", &named(None), "/b", 9).unwrap_err().to_string();
+        let error = ensure_name_unused("a", &named(None), "/b", 9)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(&time(0)), "{error}");
         assert!(error.contains("prune --from /b --name a"), "{error}");
-        assert!(is_free("a", &named(Some(10)), "/b", 9).is_err());
-        assert!(is_free("a", &named(Some(9)), "/b", 9).is_ok());
+        assert!(ensure_name_unused("a", &named(Some(10)), "/b", 9).is_err());
+        assert!(ensure_name_unused("a", &named(Some(9)), "/b", 9).is_ok());
     }
 
     #[test]

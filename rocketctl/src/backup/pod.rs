@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
-use backup::{Objects, most_complete};
+use backup::{BackupRepository, most_complete};
 use clap::Args;
 use jiff::Timestamp;
 use operator_core::build::{GROUPS_KEY, names};
@@ -14,7 +14,7 @@ use super::{at, point, size};
 use crate::output::time;
 
 #[derive(Args, Debug)]
-pub(crate) struct PodArgs {
+pub(crate) struct RestorePodArgs {
     /// The folder with a folder for each pod of the old cluster
     #[arg(long, value_name = "URL")]
     from: String,
@@ -41,7 +41,7 @@ pub(crate) struct PodArgs {
 
 /// Restores the store of the first broker of a group, whose slaves copy everything from it, or of each member of a dledger
 /// group. An existing store stays as it is.
-pub(super) async fn restore(args: &PodArgs) -> Result<()> {
+pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
         return Ok(());
@@ -56,10 +56,10 @@ pub(super) async fn restore(args: &PodArgs) -> Result<()> {
         say!("{} copies everything from its master", args.pod);
         return Ok(());
     }
-    let folders = Objects::open(&args.from)?.folders().await?;
+    let folders = BackupRepository::open(&args.from)?.subdirectories().await?;
     let point = point(args.at, args.name.as_ref());
     let found = async |group| {
-        let members = of_group(&folders, &args.cluster, group).map_err(|there| {
+        let members = group_backups(&folders, &args.cluster, group).map_err(|there| {
             anyhow!(
                 "{} contains no backup of a cluster {}; it has those of {there}",
                 args.from,
@@ -113,7 +113,7 @@ fn broker(pod: &str) -> Option<(i32, i32)> {
 
 /// Finds the backups of all brokers of a group, by the names of their pods. There are none if the cluster did not have this
 /// group. If there is no such cluster, the error names those that are there.
-fn of_group<T: Clone>(
+fn group_backups<T: Clone>(
     folders: &BTreeMap<String, T>,
     cluster: &str,
     group: i32,
@@ -149,8 +149,8 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let to = Objects::create(to.to_str().unwrap()).unwrap();
-        let mut source = backup::Source::new(store.to_owned(), None);
+        let to = BackupRepository::create(to.to_str().unwrap()).unwrap();
+        let mut source = backup::BackupSource::new(store.to_owned(), None);
         source.back_up(&to, 1_000).await.unwrap();
     }
 
@@ -159,7 +159,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let groups = at("groups");
-        let pod = |of: &str, pod: &str, dledger: bool| PodArgs {
+        let pod = |of: &str, pod: &str, dledger: bool| RestorePodArgs {
             from: at("saved").display().to_string(),
             cluster: of.to_owned(),
             pod: pod.to_owned(),
@@ -212,14 +212,14 @@ mod tests {
         ];
         let folders = pods.map(|pod| (pod.to_owned(), pod));
         let folders = BTreeMap::from(folders);
-        let of = |cluster, group| of_group(&folders, cluster, group);
+        let of = |cluster, group| group_backups(&folders, cluster, group);
         assert_eq!(of("shop", 0).unwrap(), &pods[..2]);
         assert_eq!(of("shop", 10).unwrap(), ["shop-broker-10-0"]);
         assert_eq!(of("a-broker-0", 1).unwrap(), ["a-broker-0-broker-1-0"]);
         assert!(of("shop", 1).unwrap().is_empty());
         assert_eq!(of("demo", 0).unwrap_err(), "a-broker-0, shop");
         assert_eq!(
-            of_group::<()>(&BTreeMap::new(), "a", 0).unwrap_err(),
+            group_backups::<()>(&BTreeMap::new(), "a", 0).unwrap_err(),
             "none"
         );
     }

@@ -45,13 +45,13 @@ pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Resul
         ),
     ];
     for (file, arguments) in questions {
-        answer(kubectl, folder, file, &arguments)?;
+        save_output(kubectl, folder, file, &arguments)?;
     }
     let pods = kubectl.run(&["get", "pods", "-l", &of, "-o", "name"])?;
     for pod in pods.lines() {
         let short = pod.trim_start_matches("pod/");
         let logs = ["logs", "--all-containers", "--timestamps", LINES, pod];
-        answer(kubectl, folder, &format!("{short}.log"), &logs)?;
+        save_output(kubectl, folder, &format!("{short}.log"), &logs)?;
         let earlier = [&logs[..], &["--previous"]].concat();
         if let Ok(text) = kubectl.run(&earlier) {
             write(folder, &format!("{short}.previous.log"), &text)?;
@@ -63,7 +63,7 @@ pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Resul
     };
     let app = "app.kubernetes.io/name=rocketcluster-operator";
     let logs = ["logs", "--prefix", "--timestamps", LINES, "-l", app];
-    answer(&of_operator, folder, "operator.log", &logs)?;
+    save_output(&of_operator, folder, "operator.log", &logs)?;
 
     let packed = format!("{name}.tar.gz");
     let tar = Command::new("tar").args(["-czf", &packed, &name]).status();
@@ -80,7 +80,7 @@ pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Resul
     Ok(())
 }
 
-fn answer(kubectl: &Kubectl, folder: &Path, file: &str, arguments: &[&str]) -> Result<()> {
+fn save_output(kubectl: &Kubectl, folder: &Path, file: &str, arguments: &[&str]) -> Result<()> {
     let text = match kubectl.run(arguments) {
         Ok(text) => text,
         Err(error) => format!("kubectl {}: {error:#}\n", arguments.join(" ")),

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use anyhow::Result;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use operator_core::build::{DYNAMIC_MARK, Objects};
-use operator_core::plan::wanted_pods;
+use operator_core::build::{ClusterObjects, DYNAMIC_MARK};
+use operator_core::plan::desired_pods;
 use serde_json::Value;
 
-use crate::local::manifest::{self, Manifest};
+use crate::local::manifest::{self, ClusterManifest};
 
 /// Prints the changes. `running` returns the RocketCluster of this name, if there is one.
 pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>) -> Result<()> {
@@ -19,7 +19,7 @@ pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>)
     let new = manifest::check(file, &text, None)?;
     let old = running(&new.cluster.name)?;
     let Some(old) = old else {
-        let pods = wanted_pods(&new.cluster).len();
+        let pods = desired_pods(&new.cluster).len();
         say!(
             "there is no {} yet: it would be created, with {pods} pods",
             new.cluster.name
@@ -39,9 +39,9 @@ pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>)
 }
 
 /// One line for each kind of change.
-fn compare(old: &Manifest, new: &Manifest) -> Vec<String> {
-    let pods = |manifest: &Manifest| -> BTreeMap<String, String> {
-        let pods = wanted_pods(&manifest.cluster).into_iter();
+fn compare(old: &ClusterManifest, new: &ClusterManifest) -> Vec<String> {
+    let pods = |manifest: &ClusterManifest| -> BTreeMap<String, String> {
+        let pods = desired_pods(&manifest.cluster).into_iter();
         pods.map(|wanted| (wanted.pod, wanted.stateful_set))
             .collect()
     };
@@ -67,7 +67,7 @@ fn compare(old: &Manifest, new: &Manifest) -> Vec<String> {
     let mut restarts: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut at_once: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (pod, set) in after.iter().filter(|(pod, _)| before.contains_key(*pod)) {
-        let file = |objects: &Objects| objects.config_of(pod).unwrap_or_default().to_owned();
+        let file = |objects: &ClusterObjects| objects.config_of(pod).unwrap_or_default().to_owned();
         let (static_keys, dynamic_keys) = changed_keys(&file(&old.objects), &file(&new.objects));
         let mut reasons: Vec<String> = static_keys.into_iter().collect();
         if template(&old.objects, set) != template(&new.objects, set) {
@@ -99,7 +99,7 @@ fn compare(old: &Manifest, new: &Manifest) -> Vec<String> {
 }
 
 fn template<'a>(
-    objects: &'a Objects,
+    objects: &'a ClusterObjects,
     set: &str,
 ) -> Option<&'a k8s_openapi::api::core::v1::PodTemplateSpec> {
     let named = |s: &&StatefulSet| s.metadata.name.as_deref() == Some(set);
@@ -138,7 +138,7 @@ fn changed_keys(old: &str, new: &str) -> (BTreeSet<String>, BTreeSet<String>) {
 mod tests {
     use super::*;
 
-    fn cluster(spec: &str) -> Manifest {
+    fn cluster(spec: &str) -> ClusterManifest {
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         );

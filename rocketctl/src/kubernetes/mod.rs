@@ -18,7 +18,7 @@ use operator_core::build::{
 };
 use serde_json::{Value, json};
 
-use crate::output::Format;
+use crate::output::OutputFormat;
 
 /// Shows and operates RocketClusters in Kubernetes.
 #[derive(Parser, Debug)]
@@ -28,11 +28,11 @@ use crate::output::Format;
     version,
     max_term_width = 120
 )]
-pub(crate) struct Cli {
+pub(crate) struct PluginCli {
     #[command(flatten)]
     kubectl: Kubectl,
     #[command(subcommand)]
-    command: Verb,
+    command: PluginCommand,
 }
 
 #[derive(Args, Debug, Clone)]
@@ -50,24 +50,24 @@ struct Kubectl {
 
 /// A RocketCluster.
 #[derive(Args, Debug)]
-struct Target {
+struct TargetCluster {
     /// Name of the RocketCluster (default: the only one in the namespace)
     cluster: Option<String>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
+enum PluginCommand {
     /// Show brokers, roles, lag, and what the cluster is waiting for
     Status {
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
         #[arg(short = 'o', long, value_enum, default_value_t)]
-        output: Format,
+        output: OutputFormat,
     },
     /// Show what the operator does next and why it waits, or what a changed file would do
     Plan {
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
         /// File with the changed RocketCluster; nothing is applied
         #[arg(short = 'f', long = "file", value_name = "FILE")]
         file: Option<PathBuf>,
@@ -75,7 +75,7 @@ enum Verb {
     /// Restart all pods one after the other, slaves before their masters
     Roll {
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
         /// Only brokers, or only name servers
         #[arg(long, value_parser = ["broker", "namesrv"])]
         component: Option<String>,
@@ -84,31 +84,31 @@ enum Verb {
         pod: Option<String>,
     },
     /// Let the operator change nothing until `resume`
-    Pause(Target),
+    Pause(TargetCluster),
     /// Let the operator work again after `pause` or `hibernate`
-    Resume(Target),
+    Resume(TargetCluster),
     /// Stop all pods until `resume`; volumes and addresses stay
-    Hibernate(Target),
+    Hibernate(TargetCluster),
     /// Let a broker take no new messages; consumers still read the others
     Drain {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
     },
     /// Let a broker take new messages again after `drain`
     Undrain {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
     },
     /// Give a slave or follower an empty volume; it copies everything from its master or leader
     Rebuild {
         /// The broker's pod, or the end of its name such as `broker-0-1`
         pod: String,
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
     },
     /// Show the logs of all pods, or of one
     Logs {
@@ -127,7 +127,7 @@ enum Verb {
     /// Collect objects, events and logs in one file for a problem report; it contains no Secrets
     Bundle {
         #[command(flatten)]
-        target: Target,
+        target: TargetCluster,
         /// Namespace of the operator
         #[arg(long, default_value = "rocketcluster-system", value_name = "NAMESPACE")]
         operator: String,
@@ -135,25 +135,25 @@ enum Verb {
 }
 
 /// Parses the command line, which begins with the program's name.
-pub(crate) fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(args)
+pub(crate) fn parse(args: &[OsString]) -> Result<PluginCli, clap::Error> {
+    PluginCli::try_parse_from(args)
 }
 
-pub(crate) fn run(cli: Cli) -> Result<()> {
+pub(crate) fn run(cli: PluginCli) -> Result<()> {
     let kubectl = cli.kubectl;
     match cli.command {
-        Verb::Status { target, output } => {
+        PluginCommand::Status { target, output } => {
             let clusters = match &target.cluster {
                 Some(_) => vec![kubectl.cluster(&target)?],
                 None => kubectl.clusters()?,
             };
             output.show(&clusters, || status::show(&clusters))
         }
-        Verb::Plan { target, file: None } => {
+        PluginCommand::Plan { target, file: None } => {
             status::show_plan(&kubectl.cluster(&target)?);
             Ok(())
         }
-        Verb::Plan {
+        PluginCommand::Plan {
             target,
             file: Some(file),
         } => changes::show(&file, |name| {
@@ -163,9 +163,9 @@ pub(crate) fn run(cli: Cli) -> Result<()> {
                 "{} has the RocketCluster {name}",
                 file.display()
             );
-            kubectl.json_if_there(&["get", "rocketcluster", name, "--ignore-not-found"])
+            kubectl.json_opt(&["get", "rocketcluster", name, "--ignore-not-found"])
         }),
-        Verb::Roll {
+        PluginCommand::Roll {
             target,
             component,
             pod,
@@ -192,17 +192,17 @@ pub(crate) fn run(cli: Cli) -> Result<()> {
             );
             Ok(())
         }
-        Verb::Pause(target) => kubectl.set(&target, json!({"paused": true}), "is paused"),
-        Verb::Resume(target) => {
+        PluginCommand::Pause(target) => kubectl.set(&target, json!({"paused": true}), "is paused"),
+        PluginCommand::Resume(target) => {
             let spec = json!({"paused": false, "hibernated": false});
             kubectl.set(&target, spec, "is operated again")
         }
-        Verb::Hibernate(target) => {
+        PluginCommand::Hibernate(target) => {
             kubectl.set(&target, json!({"hibernated": true}), "is being hibernated")
         }
-        Verb::Drain { pod, target } => kubectl.fence(&target, &pod, true),
-        Verb::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
-        Verb::Rebuild { pod, target } => {
+        PluginCommand::Drain { pod, target } => kubectl.fence(&target, &pod, true),
+        PluginCommand::Undrain { pod, target } => kubectl.fence(&target, &pod, false),
+        PluginCommand::Rebuild { pod, target } => {
             let name = kubectl.cluster_name(&target)?;
             let pod = kubectl.pod(&name, &pod)?;
             let rebuild = format!("{ANNOTATION_REBUILD}=true");
@@ -212,13 +212,13 @@ pub(crate) fn run(cli: Cli) -> Result<()> {
             );
             Ok(())
         }
-        Verb::Logs {
+        PluginCommand::Logs {
             pod,
             cluster,
             follow,
             tail,
         } => {
-            let name = kubectl.cluster_name(&Target { cluster })?;
+            let name = kubectl.cluster_name(&TargetCluster { cluster })?;
             let tail = format!("--tail={tail}");
             let mut arguments = vec!["logs", "--all-containers", &tail];
             if follow {
@@ -240,7 +240,7 @@ pub(crate) fn run(cli: Cli) -> Result<()> {
             ensure!(status.success(), "kubectl logs ended with {status}");
             Ok(())
         }
-        Verb::Bundle { target, operator } => {
+        PluginCommand::Bundle { target, operator } => {
             let name = kubectl.cluster_name(&target)?;
             bundle::collect(&kubectl, &name, &operator)
         }
@@ -280,7 +280,7 @@ impl Kubectl {
     }
 
     /// `None` if kubectl prints nothing.
-    fn json_if_there(&self, arguments: &[&str]) -> Result<Option<Value>> {
+    fn json_opt(&self, arguments: &[&str]) -> Result<Option<Value>> {
         let text = self.run(&[arguments, &["-o", "json"]].concat())?;
         if text.trim().is_empty() {
             return Ok(None);
@@ -294,13 +294,13 @@ impl Kubectl {
         serde_json::from_value(list["items"].take()).context("the RocketClusters")
     }
 
-    fn cluster(&self, target: &Target) -> Result<RocketCluster> {
+    fn cluster(&self, target: &TargetCluster) -> Result<RocketCluster> {
         let name = self.cluster_name(target)?;
         let cluster = self.json(&["get", "rocketcluster", &name])?;
         serde_json::from_value(cluster).with_context(|| format!("the RocketCluster {name}"))
     }
 
-    fn cluster_name(&self, target: &Target) -> Result<String> {
+    fn cluster_name(&self, target: &TargetCluster) -> Result<String> {
         if let Some(name) = &target.cluster {
             return Ok(name.clone());
         }
@@ -335,7 +335,7 @@ impl Kubectl {
         })
     }
 
-    fn set(&self, target: &Target, spec: Value, done: &str) -> Result<()> {
+    fn set(&self, target: &TargetCluster, spec: Value, done: &str) -> Result<()> {
         let name = self.cluster_name(target)?;
         self.patch(&name, &json!({"spec": spec}))?;
         say!("{name} {done}");
@@ -349,7 +349,7 @@ impl Kubectl {
         Ok(())
     }
 
-    fn fence(&self, target: &Target, pod: &str, fenced: bool) -> Result<()> {
+    fn fence(&self, target: &TargetCluster, pod: &str, fenced: bool) -> Result<()> {
         let cluster = self.cluster(target)?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
         let mut pods = cluster.spec.broker.fenced.clone();
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_sound() {
-        Cli::command().debug_assert();
+        PluginCli::command().debug_assert();
     }
 
     #[test]

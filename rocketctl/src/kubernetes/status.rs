@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use operator_core::api::{BrokerStatus, RocketCluster, RocketClusterStatus, Role};
+use operator_core::api::{BrokerStatus, ReplicaRole, RocketCluster, RocketClusterStatus};
 use operator_core::status::{DEGRADED, PROGRESSING, READY, UPDATE_PENDING};
 
-use crate::output::{Table, human, print};
+use crate::output::{TextTable, format_duration, print};
 
 pub(super) fn show(clusters: &[RocketCluster]) {
     if clusters.is_empty() {
@@ -33,7 +33,7 @@ fn title(cluster: &RocketCluster) -> String {
 }
 
 /// The status, if the operator has looked at the cluster, and otherwise the sentence that says so.
-fn looked_at(cluster: &RocketCluster) -> Result<&RocketClusterStatus, String> {
+fn observed_status(cluster: &RocketCluster) -> Result<&RocketClusterStatus, String> {
     let status = cluster.status.as_ref();
     status
         .filter(|status| !status.conditions.is_empty())
@@ -41,7 +41,7 @@ fn looked_at(cluster: &RocketCluster) -> Result<&RocketClusterStatus, String> {
 }
 
 fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
-    let status = match looked_at(cluster) {
+    let status = match observed_status(cluster) {
         Ok(status) => status,
         Err(text) => return text,
     };
@@ -95,13 +95,13 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         let state = if console.ready { "" } else { " (not ready)" };
         out += &format!("  console: {address}{state}\n");
     }
-    let mut table = Table::new(["POD", "ROLE", "ADDRESS", "LAG", "STATE"]);
+    let mut table = TextTable::new(["POD", "ROLE", "ADDRESS", "LAG", "STATE"]);
     for broker in &status.brokers {
         table.row([
             broker.pod.clone(),
             match broker.role {
-                Some(Role::Master) => "master",
-                Some(Role::Slave) => "slave",
+                Some(ReplicaRole::Master) => "master",
+                Some(ReplicaRole::Slave) => "slave",
                 None => "",
             }
             .to_owned(),
@@ -132,7 +132,7 @@ fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
     let lines = status.waiting.iter().map(|wait| {
         let Time(since) = &wait.since;
         let seconds = u64::try_from(now.as_second() - since.as_second()).unwrap_or(0);
-        let since = human(Duration::from_secs(seconds));
+        let since = format_duration(Duration::from_secs(seconds));
         format!("waits for {since}: {}\n", wait.message)
     });
     lines.collect()
@@ -140,7 +140,7 @@ fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
 
 /// What the operator does next, and why it waits.
 fn plan(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
-    let status = match looked_at(cluster) {
+    let status = match observed_status(cluster) {
         Ok(status) => status,
         Err(text) => return text,
     };

@@ -14,24 +14,26 @@ use clap::Args;
 use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::leaving;
-use super::manifest::{self, Manifest};
-use super::plan::Duty;
-use admin::Standing;
+use super::manifest::{self, ClusterManifest};
+use super::plan::ConfiguredRole;
+use super::scale_in;
+use admin::ReplicaRoleInfo;
 
-use super::standing::standings;
-use super::state::{ClusterFolder, DataRoot, Phase, PodPhase, PodState, State, running, select};
+use super::roles::broker_roles;
+use super::state::{
+    ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, running, select,
+};
 use super::supervisor::{self, Supervisor, prepare};
 use crate::admin::{block_on, cluster};
-use crate::console::Console;
-use crate::output::{Colour, Format, Table, coloured, human};
+use crate::console::ConsoleServer;
+use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
 
 /// Interval in which the state file of another process is read.
-const WATCH: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this time, the output says why a pod is still waiting.
-const IMPATIENT: Duration = Duration::from_secs(1);
+const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// `down` gives up after this time plus the pods' own grace periods.
-const DOWN_LIMIT: Duration = Duration::from_secs(120);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
 pub(crate) struct UpArgs {
@@ -61,15 +63,15 @@ pub(crate) struct UpArgs {
 }
 
 /// Limit for the cluster to be ready.
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl UpArgs {
-    fn given_limit(&self) -> Option<Duration> {
+    fn explicit_timeout(&self) -> Option<Duration> {
         self.timeout.map(Duration::from_secs)
     }
 
-    fn ready_limit(&self) -> Duration {
-        self.given_limit().unwrap_or(READY_LIMIT)
+    fn ready_timeout(&self) -> Duration {
+        self.explicit_timeout().unwrap_or(READY_TIMEOUT)
     }
 }
 
@@ -87,7 +89,7 @@ pub(crate) struct StatusArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: all)
     pub(crate) cluster: Option<String>,
     #[arg(short = 'o', long, value_enum, default_value_t)]
-    pub(crate) output: Format,
+    pub(crate) output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
@@ -130,7 +132,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
         if args.console.is_some() || manifest.console.is_some() && !had_console {
             eprintln!("warning: a running cluster gets no console: use `rocketctl console`");
         }
-        let security = |manifest: &Manifest| manifest.cluster.security.clone();
+        let security = |manifest: &ClusterManifest| manifest.cluster.security.clone();
         if had_console && old.as_ref().map(security) != Some(security(&manifest)) {
             eprintln!(
                 "warning: the console still signs in as before: use `rocketctl console`, or `rocketctl down` and `up`"
@@ -146,17 +148,17 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
             "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
         );
     }
-    folder.note_removal(false)?;
+    folder.set_removal_pending(false)?;
     // The port is free, or nothing starts.
-    let settings = console::Settings {
+    let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
             || manifest.console.as_ref().is_some_and(|c| c.allow_changes),
-        sign_in: manifest.signs_in(),
-        ..console::Settings::default()
+        sign_in: manifest.requires_sign_in(),
+        ..console::ConsoleSettings::default()
     };
     let mut console = match (args.console, &manifest.console) {
-        (Some(address), _) => Some(Console::open(address, settings)?),
-        (None, Some(_)) => Some(Console::open_any(settings)?),
+        (Some(address), _) => Some(ConsoleServer::open(address, settings)?),
+        (None, Some(_)) => Some(ConsoleServer::open_any(settings)?),
         (None, None) => None,
     };
     if args.detach {
@@ -176,14 +178,14 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
     folder.replace("cluster.yaml", text.as_bytes())?;
     let supervisor = Supervisor::new(folder.clone(), lock)?;
     let started = Instant::now();
-    let mut progress = Progress::new(started, args.supervise);
+    let mut progress = ProgressPrinter::new(started, args.supervise);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start threads")?;
     runtime.block_on(supervisor.run(manifest, step, |state| {
         progress.show(state);
-        if state.phase == Phase::Running
+        if state.phase == ClusterPhase::Running
             && let Some(console) = console.take()
             && let Err(e) = show_console(console, &state.name_servers)
         {
@@ -200,7 +202,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
     Ok(())
 }
 
-fn show_console(console: Console, name_servers: &[String]) -> Result<()> {
+fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
     say!("console: {}", console.url());
     console.spawn(name_servers.join(";"))
 }
@@ -208,17 +210,17 @@ fn show_console(console: Console, name_servers: &[String]) -> Result<()> {
 /// The cluster is running already: gives the supervisor the changed file, or says that nothing has changed. Broker groups
 /// that the file no longer has are emptied first.
 fn update(
-    folder: &ClusterFolder,
+    folder: &ClusterDir,
     args: &UpArgs,
     text: &str,
-    new: &Manifest,
-    old: Option<&Manifest>,
+    new: &ClusterManifest,
+    old: Option<&ClusterManifest>,
 ) -> Result<()> {
     let title = folder.title();
     let state = folder
         .state()
         .with_context(|| format!("{title} is just starting; try again"))?;
-    if state.phase == Phase::Stopping {
+    if state.phase == ClusterPhase::Stopping {
         bail!("{title} is just stopping; try again");
     }
     let addresses = folder.addresses()?.context("addresses.json is missing")?;
@@ -230,15 +232,15 @@ fn update(
     })?;
     if let Some(old) = old {
         let is_smaller = new.cluster.broker.groups < old.cluster.broker.groups;
-        if is_smaller || folder.notes_removal() {
-            folder.note_removal(true)?;
+        if is_smaller || folder.is_removal_pending() {
+            folder.set_removal_pending(true)?;
             let show = |why: &str| say!("{why}");
-            let limit = args.given_limit();
-            block_on(leaving::let_go(&new.cluster, old, &state, limit, show))?;
-            folder.note_removal(false)?;
+            let limit = args.explicit_timeout();
+            block_on(scale_in::drain(&new.cluster, old, &state, limit, show))?;
+            folder.set_removal_pending(false)?;
         }
     }
-    let is_same = |old: &Manifest| {
+    let is_same = |old: &ClusterManifest| {
         old.value == new.value && old.topics == new.topics && old.secrets == new.secrets
     };
     if old.is_some_and(is_same) {
@@ -256,12 +258,12 @@ fn update(
             state.supervisor
         )
     })?;
-    wait_until_ready(folder, None, Some(&state), args.ready_limit())
+    wait_until_ready(folder, None, Some(&state), args.ready_timeout())
 }
 
 fn detach(
     root: &DataRoot,
-    folder: &ClusterFolder,
+    folder: &ClusterDir,
     args: &UpArgs,
     console: Option<SocketAddr>,
     manifest: &Path,
@@ -297,7 +299,7 @@ fn detach(
         .process_group(0)
         .spawn()
         .context("cannot start the supervisor")?;
-    wait_until_ready(folder, Some(child), None, args.ready_limit())?;
+    wait_until_ready(folder, Some(child), None, args.ready_timeout())?;
     if let Some(address) = console {
         say!("console: http://{address}/");
     }
@@ -306,15 +308,15 @@ fn detach(
 
 /// Shows progress from the state file until every pod of `revision` is ready.
 fn wait_until_ready(
-    folder: &ClusterFolder,
+    folder: &ClusterDir,
     mut supervisor: Option<Child>,
-    before: Option<&State>,
+    before: Option<&LocalClusterState>,
     limit: Duration,
 ) -> Result<()> {
     let mut started = Instant::now();
     let (mut progress, revision) = match before {
-        Some(state) => (Progress::after(state), state.revision + 1),
-        None => (Progress::new(started, false), 1),
+        Some(state) => (ProgressPrinter::after(state), state.revision + 1),
+        None => (ProgressPrinter::new(started, false), 1),
     };
     progress.detached = true;
     let mut last = revision;
@@ -329,7 +331,7 @@ fn wait_until_ready(
                 bail!("{}", state.problem);
             }
             progress.show(&state);
-            if state.phase == Phase::Running {
+            if state.phase == ClusterPhase::Running {
                 return Ok(());
             }
         }
@@ -349,10 +351,10 @@ fn wait_until_ready(
             bail!(
                 "{} is not ready after {}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 folder.title(),
-                human(limit)
+                format_duration(limit)
             );
         }
-        std::thread::sleep(WATCH);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -368,7 +370,7 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
     let alive: Vec<_> = root
         .clusters()
         .into_iter()
-        .filter(ClusterFolder::is_running)
+        .filter(ClusterDir::is_running)
         .collect();
     let folder = match select(alive, args.cluster.as_deref(), "running") {
         Ok(folder) => folder,
@@ -388,18 +390,18 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
             )
         })?;
         let started = Instant::now();
-        let mut progress = Progress::after(&state);
+        let mut progress = ProgressPrinter::after(&state);
         while folder.is_running() {
             if let Some(state) = folder.state() {
                 progress.show(&state);
             }
-            if started.elapsed() > DOWN_LIMIT {
+            if started.elapsed() > DOWN_TIMEOUT {
                 bail!(
                     "{title} does not stop (process {}); see `rocketctl status`",
                     state.supervisor
                 );
             }
-            std::thread::sleep(WATCH);
+            std::thread::sleep(POLL_INTERVAL);
         }
         if let Some(state) = folder.state() {
             progress.show(&state);
@@ -427,8 +429,8 @@ pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
     if args.cluster.is_some() {
         folders = vec![select(folders, args.cluster.as_deref(), "known")?];
     }
-    let found = block_on(async { Ok(join_all(folders.into_iter().map(look_at)).await) })?;
-    let json: Vec<serde_json::Value> = found.iter().map(Found::to_json).collect();
+    let found = block_on(async { Ok(join_all(folders.into_iter().map(load_status)).await) })?;
+    let json: Vec<serde_json::Value> = found.iter().map(LocalClusterStatus::to_json).collect();
     args.output.show(&json, || {
         if found.is_empty() {
             say!("no local cluster; start one with `rocketctl up -f FILE`");
@@ -447,16 +449,16 @@ pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
 }
 
 /// A cluster and its current state.
-struct Found {
-    folder: ClusterFolder,
+struct LocalClusterStatus {
+    folder: ClusterDir,
     alive: bool,
     /// `None` if the cluster is not running.
-    state: Option<State>,
+    state: Option<LocalClusterState>,
     /// The roles of the brokers, by address.
-    standings: BTreeMap<String, Standing>,
+    standings: BTreeMap<String, ReplicaRoleInfo>,
 }
 
-async fn look_at(folder: ClusterFolder) -> Found {
+async fn load_status(folder: ClusterDir) -> LocalClusterStatus {
     let alive = folder.is_running();
     let state = folder.state().filter(|_| alive);
     let standings = match &state {
@@ -464,13 +466,13 @@ async fn look_at(folder: ClusterFolder) -> Found {
             let elected = state
                 .pods
                 .iter()
-                .filter(|pod| pod.duty == Some(Duty::Elected));
+                .filter(|pod| pod.duty == Some(ConfiguredRole::Elected));
             let members: Vec<&str> = elected.map(|pod| pod.address.as_str()).collect();
-            standings(&state.name_servers.join(";"), &members).await
+            broker_roles(&state.name_servers.join(";"), &members).await
         }
         None => BTreeMap::new(),
     };
-    Found {
+    LocalClusterStatus {
         folder,
         alive,
         state,
@@ -478,7 +480,7 @@ async fn look_at(folder: ClusterFolder) -> Found {
     }
 }
 
-impl Found {
+impl LocalClusterStatus {
     /// The state as JSON: what the supervisor knows of the pods, with the reports of the brokers.
     fn to_json(&self) -> serde_json::Value {
         let mut state = serde_json::json!(self.state);
@@ -496,7 +498,7 @@ impl Found {
     }
 }
 
-fn show_status(cluster: &Found, state: &State) {
+fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
         cluster.folder.title(),
@@ -506,7 +508,7 @@ fn show_status(cluster: &Found, state: &State) {
         state.name_servers.join(";"),
         cluster.folder.path.display()
     );
-    let mut table = Table::new([
+    let mut table = TextTable::new([
         "POD", "ADDRESS", "ROLE", "LAG", "STATUS", "RESTARTS", "PID", "AGE", "REASON",
     ]);
     for pod in &state.pods {
@@ -516,7 +518,7 @@ fn show_status(cluster: &Found, state: &State) {
         let age = if pod.since == 0 {
             String::new()
         } else {
-            human(Duration::from_millis(u64::try_from(age).unwrap_or(0)))
+            format_duration(Duration::from_millis(u64::try_from(age).unwrap_or(0)))
         };
         let standing = cluster.standings.get(&pod.address);
         table.row([
@@ -543,24 +545,24 @@ fn show_status(cluster: &Found, state: &State) {
 }
 
 /// Prints what has happened to the pods since the last call, one line each.
-struct Progress {
+struct ProgressPrinter {
     started: Instant,
     silent: bool,
     /// The cluster runs in the background.
     detached: bool,
-    seen: BTreeMap<String, Seen>,
+    seen: BTreeMap<String, PodProgress>,
     summed_up: u64,
 }
 
 #[derive(Default)]
-struct Seen {
+struct PodProgress {
     phase: Option<PodPhase>,
     revision: u64,
     restarts: u32,
     told: String,
 }
 
-impl Seen {
+impl PodProgress {
     fn of(pod: &PodState) -> Self {
         Self {
             phase: Some(pod.phase),
@@ -571,7 +573,7 @@ impl Seen {
     }
 }
 
-impl Progress {
+impl ProgressPrinter {
     fn new(started: Instant, silent: bool) -> Self {
         Self {
             started,
@@ -583,17 +585,17 @@ impl Progress {
     }
 
     /// Begins with this state, so that only later changes are printed.
-    fn after(state: &State) -> Self {
+    fn after(state: &LocalClusterState) -> Self {
         let mut progress = Self::new(Instant::now(), false);
         progress.detached = true;
         progress.summed_up = state.revision;
         for pod in &state.pods {
-            progress.seen.insert(pod.name.clone(), Seen::of(pod));
+            progress.seen.insert(pod.name.clone(), PodProgress::of(pod));
         }
         progress
     }
 
-    fn show(&mut self, state: &State) {
+    fn show(&mut self, state: &LocalClusterState) {
         if self.silent {
             return;
         }
@@ -607,12 +609,12 @@ impl Progress {
             if pod.phase == PodPhase::Ready && (seen.phase != Some(PodPhase::Ready) || again) {
                 let took = pod
                     .ready_after_ms
-                    .map(|ms| format!(" in {}", human(Duration::from_millis(ms))))
+                    .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
                     .unwrap_or_default();
                 let what = match pod.duty {
                     None => "ready",
-                    Some(Duty::Slave) => "registered as slave",
-                    Some(Duty::Master | Duty::Elected) => "registered",
+                    Some(ConfiguredRole::Slave) => "registered as slave",
+                    Some(ConfiguredRole::Master | ConfiguredRole::Elected) => "registered",
                 };
                 line(&coloured("✓", Colour::Green), &format!("{what}{took}"));
             }
@@ -628,7 +630,7 @@ impl Progress {
             }
             let waits = matches!(pod.phase, PodPhase::Starting | PodPhase::Pending)
                 && !pod.message.is_empty();
-            if waits && self.started.elapsed() > IMPATIENT && seen.told != pod.message {
+            if waits && self.started.elapsed() > EXPLAIN_WAIT_AFTER && seen.told != pod.message {
                 line(&coloured("…", Colour::Yellow), &pod.message);
                 seen.told.clone_from(&pod.message);
             }
@@ -638,22 +640,22 @@ impl Progress {
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }
-        if state.phase == Phase::Running
+        if state.phase == ClusterPhase::Running
             && self.summed_up != state.revision
             && state.problem.is_empty()
         {
             self.summed_up = state.revision;
-            self.sum_up(state);
+            self.print_summary(state);
         }
         // Without this, progress would appear late when the output goes to a pipe.
         let _ = std::io::stdout().flush();
     }
 
-    fn sum_up(&self, state: &State) {
+    fn print_summary(&self, state: &LocalClusterState) {
         tell!(
             "{} is ready after {}\n",
             state.name,
-            human(self.started.elapsed())
+            format_duration(self.started.elapsed())
         );
         let list = state.name_servers.join(";");
         if let Err(e) = cluster::print_list(&list) {
@@ -683,13 +685,13 @@ impl Progress {
             );
         }
         tell!("  mqadmin  mqadmin clusterList -n '{list}'");
-        if let Some((user, password)) = state.access.first_user() {
+        if let Some((user, password)) = state.access.initial_user() {
             tell!(
                 "  sign in  as {user}, with the password in {}",
                 password.display()
             );
         }
-        if let Some(authority) = state.access.authority() {
+        if let Some(authority) = state.access.ca_path() {
             tell!(
                 "  TLS      the servers' authority is {}",
                 authority.display()

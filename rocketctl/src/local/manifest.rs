@@ -8,45 +8,45 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
 use operator_core::api::{self, PullPolicy, RocketCluster, SecurityMode};
-use operator_core::build::Objects;
-use operator_core::validate::{Defaults, ValidatedCluster, ValidatedConsole, validate};
+use operator_core::build::ClusterObjects;
+use operator_core::validate::{OperatorDefaults, ValidatedCluster, ValidatedConsole, validate};
 use serde_json::Value;
 
-use super::secrets::{self, Secrets};
-use super::topics::{self, Topics};
+use super::secrets::{self, SecretMap};
+use super::topics::{self, ManifestMetadata};
 
 /// The largest file. etcd would not accept a larger object either.
 const MAX_FILE: u64 = 1_500_000;
 const DEFAULT_NAMESPACE: &str = "default";
 
 /// A checked RocketCluster, and the objects built from it.
-pub(crate) struct Manifest {
+pub(crate) struct ClusterManifest {
     pub(crate) value: Value,
     pub(crate) cluster: ValidatedCluster,
-    pub(crate) objects: Objects,
+    pub(crate) objects: ClusterObjects,
     /// It runs in the process of `rocketctl up`, not in a pod.
     pub(crate) console: Option<ValidatedConsole>,
     /// Topics, consumer groups and users of the same file.
-    pub(crate) topics: Topics,
+    pub(crate) topics: ManifestMetadata,
     /// Secrets of the same file.
-    pub(crate) secrets: Secrets,
+    pub(crate) secrets: SecretMap,
     /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist nevertheless.
-    strangers: Vec<String>,
+    foreign_objects: Vec<String>,
     /// Keys that the servers do not know.
     pub(crate) warnings: Vec<String>,
 }
 
-impl Manifest {
+impl ClusterManifest {
     /// Refuses objects of clusters that are not in the file. A local cluster that ignored them would delete their users.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
-        match self.strangers.is_empty() {
+        match self.foreign_objects.is_empty() {
             true => Ok(()),
-            false => Err(refusal(path, &self.strangers)),
+            false => Err(validation_error(path, &self.foreign_objects)),
         }
     }
 
     /// Whether people sign in to a console of this cluster.
-    pub(crate) fn signs_in(&self) -> bool {
+    pub(crate) fn requires_sign_in(&self) -> bool {
         match &self.console {
             Some(console) => console.sign_in,
             None => self.cluster.security.authentication == Some(SecurityMode::Enforcing),
@@ -80,11 +80,11 @@ pub(crate) fn read(path: &Path) -> Result<String> {
 }
 
 /// Checks the text of a file. `old` is the running resource, for the rules about changes.
-pub(crate) fn check(path: &Path, text: &str, old: Option<&Value>) -> Result<Manifest> {
-    parse(text, old).map_err(|problems| refusal(path, &problems))
+pub(crate) fn check(path: &Path, text: &str, old: Option<&Value>) -> Result<ClusterManifest> {
+    parse(text, old).map_err(|problems| validation_error(path, &problems))
 }
 
-fn refusal(path: &Path, problems: &[String]) -> anyhow::Error {
+fn validation_error(path: &Path, problems: &[String]) -> anyhow::Error {
     let lines: Vec<String> = problems
         .iter()
         .map(|p| format!("{}: {p}", path.display()))
@@ -93,7 +93,7 @@ fn refusal(path: &Path, problems: &[String]) -> anyhow::Error {
 }
 
 /// Metadata that must be text and is a number or a boolean, because it has no quotes.
-fn no_texts(metadata: &Value) -> Vec<String> {
+fn non_string_metadata(metadata: &Value) -> Vec<String> {
     let fields = ["name", "namespace"].map(|field| (field.to_owned(), &metadata[field]));
     let entries = ["labels", "annotations"].into_iter().flat_map(|map| {
         let entries = metadata[map].as_object().into_iter().flatten();
@@ -110,7 +110,7 @@ fn no_texts(metadata: &Value) -> Vec<String> {
 }
 
 /// Returns the manifest, or all problems.
-pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<String>> {
+pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, Vec<String>> {
     let one = |problem: String| vec![problem];
     let all = objects(text).map_err(one)?;
     let (clusters, others): (Vec<_>, Vec<_>) = all
@@ -135,11 +135,11 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
             value["apiVersion"]
         )));
     }
-    without_nulls(&mut value);
+    strip_nulls(&mut value);
     if value["metadata"]["name"].is_null() {
         return Err(one("metadata.name: missing".to_owned()));
     }
-    let problems = no_texts(&value["metadata"]);
+    let problems = non_string_metadata(&value["metadata"]);
     if !problems.is_empty() {
         return Err(problems);
     }
@@ -147,23 +147,23 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
         value["metadata"]["namespace"] = DEFAULT_NAMESPACE.into();
     }
 
-    check_as_the_api_server(&value, old)?;
-    let (mut declared, mut secrets) = (Vec::new(), Secrets::new());
+    validate_against_crd(&value, old)?;
+    let (mut declared, mut secrets) = (Vec::new(), SecretMap::new());
     for mut object in others {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         if kind == "Secret" {
-            let read =
-                secrets::of_object(object).map_err(|problem| one(format!("Secret: {problem}")))?;
+            let read = secrets::parse_secret(object)
+                .map_err(|problem| one(format!("Secret: {problem}")))?;
             secrets.extend([read]);
             continue;
         }
         if !["RocketTopic", "RocketConsumerGroup", "RocketUser"].contains(&kind.as_str()) {
             continue;
         }
-        without_nulls(&mut object);
+        strip_nulls(&mut object);
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
         let title = format!("{kind} {name}");
-        check_as_the_api_server(&object, None).map_err(|all| {
+        validate_against_crd(&object, None).map_err(|all| {
             all.iter()
                 .map(|p| format!("{title}: {p}"))
                 .collect::<Vec<_>>()
@@ -173,11 +173,11 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
     let cluster: RocketCluster =
         serde_json::from_value(value.clone()).map_err(|e| one(e.to_string()))?;
     // No image is pulled; the names only have to be valid.
-    let defaults = Defaults {
+    let defaults = OperatorDefaults {
         repository: "local".to_owned(),
         tag: "local".to_owned(),
         pull_policy: PullPolicy::IfNotPresent,
-        ..Defaults::default()
+        ..OperatorDefaults::default()
     };
     let mut cluster = validate(&cluster, &defaults).map_err(|invalid| {
         invalid
@@ -205,15 +205,15 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<Manifest, Vec<Str
     check_broker_config(&cluster, &mut warnings).map_err(one)?;
     check_name_server_config(&cluster, &mut warnings).map_err(one)?;
     let objects = operator_core::build::build(&cluster);
-    let topics = Topics::of(&cluster.name, &declared).map_err(one)?;
+    let topics = ManifestMetadata::from_objects(&cluster.name, &declared).map_err(one)?;
     if cluster.security.authentication.is_none()
         && let Some(user) = topics.users().into_values().next()
     {
         let why = "the RocketCluster needs spec.security.authentication";
         warnings.push(format!("the user {user} is not created: {why}"));
     }
-    Ok(Manifest {
-        strangers: topics::strangers(&cluster.name, &declared),
+    Ok(ClusterManifest {
+        foreign_objects: topics::foreign_objects(&cluster.name, &declared),
         topics,
         secrets,
         value,
@@ -244,13 +244,13 @@ fn items(mut document: Value) -> Vec<Value> {
 
 /// Removes fields without a value, which templates print. The API server does the same, because no field is nullable in
 /// the definition.
-fn without_nulls(value: &mut Value) {
+fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(without_nulls);
+            fields.values_mut().for_each(strip_nulls);
         }
-        Value::Array(items) => items.iter_mut().for_each(without_nulls),
+        Value::Array(items) => items.iter_mut().for_each(strip_nulls),
         _ => {}
     }
 }
@@ -260,17 +260,17 @@ fn check_broker_config(
     cluster: &ValidatedCluster,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    use broker::config::{Applied, BrokerConfig, Error, KEYS, Source};
+    use broker::config::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetKeyOutcome};
     const PATH: &str = "spec.broker.config";
     let mut config = BrokerConfig::default();
-    let source = || Source::Flag(PATH);
+    let source = || ConfigSource::Flag(PATH);
     for (key, value) in &cluster.broker.config {
         match config.set(source(), key, value) {
-            Ok(Applied::Unknown) => {
+            Ok(SetKeyOutcome::Unknown) => {
                 warnings.push(unknown_key(PATH, key, KEYS.iter().map(|k| k.name)))
             }
             Ok(_) => {}
-            Err(Error::Value { expected, .. }) => {
+            Err(ConfigError::Value { expected, .. }) => {
                 return Err(format!("{PATH}.{key}: expected {expected}, found {value}"));
             }
             Err(e) => return Err(format!("{PATH}: {e}")),
@@ -292,7 +292,7 @@ fn check_name_server_config(
     for (key, value) in &cluster.name_server.config {
         match config.set(key, value) {
             Ok(true) => {}
-            Ok(false) if namesrv::config::WITHOUT_EFFECT.contains(&key.as_str()) => {}
+            Ok(false) if namesrv::config::IGNORED_KEYS.contains(&key.as_str()) => {}
             Ok(false) => warnings.push(unknown_key(
                 PATH,
                 key,
@@ -305,7 +305,7 @@ fn check_name_server_config(
 }
 
 fn unknown_key<'a>(path: &str, key: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let near = config::properties::nearest(key, known);
+    let near = config::properties::suggest_key(key, known);
     let hint = near
         .map(|n| format!("; did you mean {n}?"))
         .unwrap_or_default();
@@ -313,7 +313,7 @@ fn unknown_key<'a>(path: &str, key: &str, known: impl Iterator<Item = &'a str>) 
 }
 
 /// Checks an object with the schema and the rules of its definition.
-fn check_as_the_api_server(object: &Value, old: Option<&Value>) -> Result<(), Vec<String>> {
+fn validate_against_crd(object: &Value, old: Option<&Value>) -> Result<(), Vec<String>> {
     let kind = object["kind"].as_str().unwrap_or_default();
     let schema = schema(kind)
         .ok_or_else(|| vec![format!("the built-in definition of {kind} cannot be read")])?;
@@ -452,7 +452,7 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
             } else if schema["additionalProperties"].is_object() {
                 check_shape(&schema["additionalProperties"], field, &inner, problems);
             } else {
-                let near = config::properties::nearest(
+                let near = config::properties::suggest_key(
                     name,
                     known.into_iter().flat_map(|k| k.keys().map(String::as_str)),
                 );
@@ -565,7 +565,7 @@ mod tests {
             )
         };
         let none = parse(&with("{cluster: other}"), None).unwrap();
-        assert_eq!(none.topics, Topics::default());
+        assert_eq!(none.topics, ManifestMetadata::default());
         assert_eq!(
             none.check_owners(Path::new("a.yaml"))
                 .unwrap_err()
@@ -573,7 +573,7 @@ mod tests {
             "a.yaml: RocketTopic orders: spec.cluster: there is no RocketCluster other in this file, only demo"
         );
         let one = parse(&with("{cluster: demo, queues: 4}"), None).unwrap();
-        assert_ne!(one.topics, Topics::default());
+        assert_ne!(one.topics, ManifestMetadata::default());
         assert_eq!(
             problem(&with("{cluster: demo, queues: 0}")),
             "RocketTopic orders: spec.queues: must be at least 1, found 0"
@@ -596,7 +596,7 @@ mod tests {
         let secured = "{mode: single-master, security: {authentication: {}}}";
         let manifest = parse(&with("billing", secured), None).unwrap();
         assert_eq!(manifest.topics.users()["billing-rocketmq-user"], "billing");
-        assert!(manifest.signs_in());
+        assert!(manifest.requires_sign_in());
         assert!(manifest.warnings[0].ends_with("add spec.security.tls"));
         let with_tls = "{mode: single-master, security: {authentication: {}, tls: {}}}";
         assert!(

@@ -3,17 +3,17 @@
 //! [`manifest`] reads and checks the YAML. [`plan`] turns StatefulSets, ConfigMaps and Services into pods and a hosts
 //! file, without I/O. [`supervisor`] does the work of the kubelet, with one task for each pod ([`pod`]), which starts
 //! it, probes it and restarts it after a crash. [`secrets`] keeps passwords and certificates. [`state`] has the files through which the supervisor informs the other
-//! commands. [`standing`] asks the brokers for their roles. [`leaving`] empties broker groups before they are removed.
+//! commands. [`roles`] asks the brokers for their roles. [`scale_in`] empties broker groups before they are removed.
 
 pub(crate) mod commands;
-mod leaving;
 pub(crate) mod manifest;
 mod members;
 mod network;
 mod plan;
 mod pod;
+mod roles;
+mod scale_in;
 pub(crate) mod secrets;
-mod standing;
 pub(crate) mod state;
 mod supervisor;
 mod topics;

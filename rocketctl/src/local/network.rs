@@ -23,7 +23,7 @@ const PORTS_PER_POD: u16 = 10;
 /// The network of a cluster. It is stored on disk, because message ids contain addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(crate) enum Network {
+pub(crate) enum LoopbackNetwork {
     /// 127.second.third.0/24.
     Own { second: u8, third: u8 },
     /// 127.0.0.1 with ports from this one on.
@@ -33,13 +33,13 @@ pub(crate) enum Network {
 /// The place of each pod in the network, which never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Addresses {
-    pub(crate) network: Network,
+pub(crate) struct PodAddresses {
+    pub(crate) network: LoopbackNetwork,
     pub(crate) places: BTreeMap<String, u8>,
 }
 
-impl Addresses {
-    pub(crate) fn new(network: Network) -> Self {
+impl PodAddresses {
+    pub(crate) fn new(network: LoopbackNetwork) -> Self {
         Self {
             network,
             places: BTreeMap::new(),
@@ -47,13 +47,13 @@ impl Addresses {
     }
 
     /// The place of a pod. A new pod gets the first free one from `first` on.
-    pub(crate) fn place(&mut self, pod: &str, first: u8) -> Result<u8> {
+    pub(crate) fn assign_slot(&mut self, pod: &str, first: u8) -> Result<u8> {
         if let Some(place) = self.places.get(pod) {
             return Ok(*place);
         }
         let last = match self.network {
-            Network::Own { .. } => LAST_HOST,
-            Network::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
+            LoopbackNetwork::Own { .. } => LAST_HOST,
+            LoopbackNetwork::Shared { .. } => (PORTS_PER_CLUSTER / PORTS_PER_POD) as u8,
         };
         let taken: BTreeSet<u8> = self.places.values().copied().collect();
         let Some(free) = (first..=last).find(|place| !taken.contains(place)) else {
@@ -65,16 +65,18 @@ impl Addresses {
 
     pub(crate) fn ip(&self, place: u8) -> IpAddr {
         match self.network {
-            Network::Own { second, third } => Ipv4Addr::new(127, second, third, place).into(),
-            Network::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
+            LoopbackNetwork::Own { second, third } => {
+                Ipv4Addr::new(127, second, third, place).into()
+            }
+            LoopbackNetwork::Shared { .. } => Ipv4Addr::LOCALHOST.into(),
         }
     }
 
     /// The port on which a pod really listens, for the `index`th port of its container.
     pub(crate) fn port(&self, place: u8, index: usize, standard: u16) -> u16 {
         match self.network {
-            Network::Own { .. } => standard,
-            Network::Shared { first_port } => {
+            LoopbackNetwork::Own { .. } => standard,
+            LoopbackNetwork::Shared { first_port } => {
                 first_port
                     + u16::from(place - 1) * PORTS_PER_POD
                     + u16::try_from(index).unwrap_or(0)
@@ -84,7 +86,7 @@ impl Addresses {
 }
 
 /// Whether this system has more than one loopback address.
-pub(crate) fn many_addresses() -> bool {
+pub(crate) fn has_loopback_range() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).is_ok()
 }
 
@@ -92,22 +94,22 @@ pub(crate) fn many_addresses() -> bool {
 /// the same order.
 pub(crate) fn choose(
     seed: &str,
-    taken: &BTreeSet<Network>,
+    taken: &BTreeSet<LoopbackNetwork>,
     many: bool,
     free: impl Fn(SocketAddr) -> bool,
-) -> Result<Network> {
-    let clear = |network: &Network| {
+) -> Result<LoopbackNetwork> {
+    let clear = |network: &LoopbackNetwork| {
         let probes: Vec<(u8, u16)> = match network {
-            Network::Own { .. } => [(FIRST_NAME_SERVER, 9876), (FIRST_NAME_SERVER, 9877)]
+            LoopbackNetwork::Own { .. } => [(FIRST_NAME_SERVER, 9876), (FIRST_NAME_SERVER, 9877)]
                 .into_iter()
                 .chain(BROKER_PORTS.map(|port| (FIRST_BROKER, port)))
                 .collect(),
-            Network::Shared { first_port } => vec![
+            LoopbackNetwork::Shared { first_port } => vec![
                 (FIRST_NAME_SERVER, *first_port),
                 (FIRST_NAME_SERVER, first_port + 100),
             ],
         };
-        let addresses = Addresses::new(*network);
+        let addresses = PodAddresses::new(*network);
         !taken.contains(network)
             && probes
                 .iter()
@@ -122,7 +124,7 @@ pub(crate) fn choose(
         const NETWORKS: u32 = 254 * 256;
         let networks = (0..NETWORKS).map(|step| hash.wrapping_add(step) % NETWORKS);
         let own = networks
-            .map(|index| Network::Own {
+            .map(|index| LoopbackNetwork::Own {
                 second: (1 + index / 256) as u8,
                 third: (index % 256) as u8,
             })
@@ -134,7 +136,7 @@ pub(crate) fn choose(
     }
     let blocks = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER).step_by(usize::from(PORTS_PER_CLUSTER));
     match blocks
-        .map(|first_port| Network::Shared { first_port })
+        .map(|first_port| LoopbackNetwork::Shared { first_port })
         .find(clear)
     {
         Some(network) => Ok(network),
@@ -159,7 +161,7 @@ mod tests {
         );
         let second = choose("default/demo", &BTreeSet::from([first]), true, |_| true).unwrap();
         assert_ne!(first, second);
-        let Network::Own { second: octet, .. } = first else {
+        let LoopbackNetwork::Own { second: octet, .. } = first else {
             panic!("{first:?}")
         };
         assert!((1..=254).contains(&octet));
@@ -168,10 +170,10 @@ mod tests {
 
     #[test]
     fn a_single_address_is_shared_by_ports() {
-        let taken = BTreeSet::from([Network::Shared { first_port: 20_000 }]);
+        let taken = BTreeSet::from([LoopbackNetwork::Shared { first_port: 20_000 }]);
         let network = choose("x", &taken, false, |a| a.port() != 21_000).unwrap();
-        assert_eq!(network, Network::Shared { first_port: 22_000 });
-        let addresses = Addresses::new(network);
+        assert_eq!(network, LoopbackNetwork::Shared { first_port: 22_000 });
+        let addresses = PodAddresses::new(network);
         assert_eq!(addresses.ip(3), IpAddr::from(Ipv4Addr::LOCALHOST));
         assert_eq!(addresses.port(1, 0, 9876), 22_000);
         assert_eq!(addresses.port(3, 2, 10_912), 22_022);
@@ -180,24 +182,30 @@ mod tests {
     #[test]
     fn a_standard_port_taken_at_every_address_leads_to_ports_of_our_own() {
         let network = choose("x", &BTreeSet::new(), true, |a| a.port() != 9876).unwrap();
-        assert_eq!(network, Network::Shared { first_port: 20_000 });
+        assert_eq!(network, LoopbackNetwork::Shared { first_port: 20_000 });
     }
 
     #[test]
     fn a_pod_keeps_its_place() {
-        let mut addresses = Addresses::new(Network::Own {
+        let mut addresses = PodAddresses::new(LoopbackNetwork::Own {
             second: 9,
             third: 8,
         });
-        assert_eq!(addresses.place("n-0", FIRST_NAME_SERVER).unwrap(), 1);
-        assert_eq!(addresses.place("b-0", FIRST_BROKER).unwrap(), FIRST_BROKER);
-        assert_eq!(addresses.place("n-1", FIRST_NAME_SERVER).unwrap(), 2);
-        assert_eq!(addresses.place("b-0", FIRST_BROKER).unwrap(), FIRST_BROKER);
+        assert_eq!(addresses.assign_slot("n-0", FIRST_NAME_SERVER).unwrap(), 1);
+        assert_eq!(
+            addresses.assign_slot("b-0", FIRST_BROKER).unwrap(),
+            FIRST_BROKER
+        );
+        assert_eq!(addresses.assign_slot("n-1", FIRST_NAME_SERVER).unwrap(), 2);
+        assert_eq!(
+            addresses.assign_slot("b-0", FIRST_BROKER).unwrap(),
+            FIRST_BROKER
+        );
         assert_eq!(addresses.ip(2).to_string(), "127.9.8.2");
         assert_eq!(addresses.port(2, 1, 9877), 9877);
         for n in 0..251 {
-            addresses.place(&format!("p-{n}"), 1).unwrap();
+            addresses.assign_slot(&format!("p-{n}"), 1).unwrap();
         }
-        assert!(addresses.place("one too many", 1).is_err());
+        assert!(addresses.assign_slot("one too many", 1).is_err());
     }
 }

@@ -13,14 +13,14 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
-    LABEL_COMPONENT, Objects, TLS_VOLUMES, enforces_users, signs_of, tls_of,
+    ClusterObjects, LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
 };
 use operator_core::plan::ObservedPod;
-use operator_core::security::{Signs, Tls};
+use operator_core::security::{PasswordRotation, TlsSettings};
 use serde::{Deserialize, Serialize};
 
-use super::network::{Addresses, FIRST_BROKER, FIRST_NAME_SERVER, Network};
-use super::secrets::{self, Secrets};
+use super::network::{FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddresses};
+use super::secrets::{self, SecretMap};
 
 /// The default of Kubernetes.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -34,12 +34,12 @@ const PEERS: &str = "dLegerPeers";
 
 /// The program that a pod runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Program {
+pub(crate) enum ServerKind {
     NameServer,
     Broker,
 }
 
-impl Program {
+impl ServerKind {
     pub(crate) fn command(self) -> &'static str {
         match self {
             Self::NameServer => "mqnamesrv",
@@ -50,7 +50,7 @@ impl Program {
 
 /// The role that a broker has according to its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Duty {
+pub(crate) enum ConfiguredRole {
     Master,
     Slave,
     /// Member of a dledger group.
@@ -59,11 +59,11 @@ pub(crate) enum Duty {
 
 /// One process with everything that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pod {
+pub(crate) struct LocalPod {
     pub(crate) name: String,
-    pub(crate) program: Program,
+    pub(crate) program: ServerKind,
     /// `None` for a name server.
-    pub(crate) duty: Option<Duty>,
+    pub(crate) duty: Option<ConfiguredRole>,
     /// The brokers with the same messages; empty for a name server.
     pub(crate) group: String,
     pub(crate) args: Vec<String>,
@@ -81,14 +81,14 @@ pub(crate) struct Pod {
     /// The members of its dledger group: `host:port` by id.
     pub(crate) members: BTreeMap<String, String>,
     /// Its certificates.
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Option<TlsSettings>,
     /// Whether its broker refuses requests without a user.
     pub(crate) enforces_users: bool,
     /// As whom its broker signs its requests.
-    pub(crate) signs: Option<Signs>,
+    pub(crate) signs: Option<PasswordRotation>,
 }
 
-impl Pod {
+impl LocalPod {
     /// What the operator's decisions about users and certificates have to know of a running pod.
     pub(crate) fn observed(&self) -> ObservedPod {
         ObservedPod {
@@ -123,29 +123,29 @@ impl Pod {
 
 /// All pods, and the host names by which they find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct LocalPlan {
     /// Name servers first.
-    pub(crate) pods: Vec<Pod>,
+    pub(crate) pods: Vec<LocalPod>,
     pub(crate) hosts: String,
     pub(crate) name_servers: Vec<SocketAddr>,
 }
 
-struct Placed<'a> {
+struct PlacedPod<'a> {
     name: String,
     labels: BTreeMap<String, String>,
     set: &'a StatefulSet,
     ip: IpAddr,
     place: u8,
-    program: Program,
+    program: ServerKind,
 }
 
 /// Makes the plan and gives new pods an address. `folder` is the cluster's folder.
 pub(crate) fn plan(
-    objects: &Objects,
-    secrets: &Secrets,
-    addresses: &mut Addresses,
+    objects: &ClusterObjects,
+    secrets: &SecretMap,
+    addresses: &mut PodAddresses,
     folder: &Path,
-) -> Result<Plan> {
+) -> Result<LocalPlan> {
     let mut placed = Vec::new();
     for set in &objects.stateful_sets {
         let (name, spec) = (
@@ -159,8 +159,8 @@ pub(crate) fn plan(
             .and_then(|m| m.labels.clone())
             .unwrap_or_default();
         let (program, first) = match labels.get(LABEL_COMPONENT).map(String::as_str) {
-            Some("namesrv") => (Program::NameServer, FIRST_NAME_SERVER),
-            Some("broker") => (Program::Broker, FIRST_BROKER),
+            Some("namesrv") => (ServerKind::NameServer, FIRST_NAME_SERVER),
+            Some("broker") => (ServerKind::Broker, FIRST_BROKER),
             other => bail!("StatefulSet {name}: no program is known for component {other:?}"),
         };
         for ordinal in 0..spec.replicas.unwrap_or(1) {
@@ -171,8 +171,8 @@ pub(crate) fn plan(
                 "apps.kubernetes.io/pod-index".to_owned(),
                 ordinal.to_string(),
             );
-            let place = addresses.place(&pod, first)?;
-            placed.push(Placed {
+            let place = addresses.assign_slot(&pod, first)?;
+            placed.push(PlacedPod {
                 name: pod,
                 labels,
                 set,
@@ -184,7 +184,10 @@ pub(crate) fn plan(
     }
     placed.sort_by_key(|p| p.program);
     let mut name_servers = Vec::new();
-    for pod in placed.iter().filter(|p| p.program == Program::NameServer) {
+    for pod in placed
+        .iter()
+        .filter(|p| p.program == ServerKind::NameServer)
+    {
         name_servers.push(SocketAddr::new(
             pod.ip,
             port_named(container(pod)?, "remoting", addresses, pod.place)?.0,
@@ -204,7 +207,7 @@ pub(crate) fn plan(
             )
         })
         .collect::<Result<_>>()?;
-    Ok(Plan {
+    Ok(LocalPlan {
         pods,
         hosts: hosts(&objects.services, &placed),
         name_servers,
@@ -215,7 +218,7 @@ fn name_of(name: &Option<String>) -> Result<&str> {
     name.as_deref().context("an object has no name")
 }
 
-fn pod_spec<'a>(pod: &Placed<'a>) -> Result<&'a PodSpec> {
+fn pod_spec<'a>(pod: &PlacedPod<'a>) -> Result<&'a PodSpec> {
     pod.set
         .spec
         .as_ref()
@@ -223,7 +226,7 @@ fn pod_spec<'a>(pod: &Placed<'a>) -> Result<&'a PodSpec> {
         .with_context(|| format!("{} has no pod template", pod.name))
 }
 
-fn container<'a>(pod: &Placed<'a>) -> Result<&'a Container> {
+fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
     if spec
         .init_containers
@@ -249,7 +252,7 @@ fn container<'a>(pod: &Placed<'a>) -> Result<&'a Container> {
 fn port_named(
     container: &Container,
     name: &str,
-    addresses: &Addresses,
+    addresses: &PodAddresses,
     place: u8,
 ) -> Result<(u16, u16)> {
     let ports = container.ports.as_deref().unwrap_or_default();
@@ -264,13 +267,13 @@ fn port_named(
 }
 
 /// The role and the group according to a broker's file.
-fn duty_of(config: &Properties) -> (Duty, String) {
+fn role_and_group(config: &Properties) -> (ConfiguredRole, String) {
     let duty = if config.get(ENABLE_ELECTION) == Some("true") {
-        Duty::Elected
+        ConfiguredRole::Elected
     } else if config.get("brokerRole") == Some("SLAVE") {
-        Duty::Slave
+        ConfiguredRole::Slave
     } else {
-        Duty::Master
+        ConfiguredRole::Master
     };
     (
         duty,
@@ -279,7 +282,11 @@ fn duty_of(config: &Properties) -> (Duty, String) {
 }
 
 /// The local address for a `host:port` with the name of a pod.
-fn target_here(target: &str, placed: &[Placed<'_>], addresses: &Addresses) -> Result<SocketAddr> {
+fn local_address(
+    target: &str,
+    placed: &[PlacedPod<'_>],
+    addresses: &PodAddresses,
+) -> Result<SocketAddr> {
     let (host, port) = target.rsplit_once(':').context("no port")?;
     let port: i32 = port.parse().context("its port is not a number")?;
     let name = host.split('.').next().unwrap_or_default();
@@ -310,27 +317,27 @@ fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
 }
 
 /// The same with local addresses.
-fn members_here(
+fn local_members(
     peers: &str,
-    placed: &[Placed<'_>],
-    addresses: &Addresses,
+    placed: &[PlacedPod<'_>],
+    addresses: &PodAddresses,
 ) -> Result<BTreeMap<String, String>> {
     let mut members = members_of(peers)?;
     for target in members.values_mut() {
-        *target = target_here(target, placed, addresses)?.to_string();
+        *target = local_address(target, placed, addresses)?.to_string();
     }
     Ok(members)
 }
 
 fn make_pod(
-    pod: &Placed<'_>,
-    placed: &[Placed<'_>],
-    objects: &Objects,
-    secrets: &Secrets,
-    addresses: &Addresses,
+    pod: &PlacedPod<'_>,
+    placed: &[PlacedPod<'_>],
+    objects: &ClusterObjects,
+    secrets: &SecretMap,
+    addresses: &PodAddresses,
     folder: &Path,
     name_servers: &[SocketAddr],
-) -> Result<Pod> {
+) -> Result<LocalPod> {
     let (spec, container) = (pod_spec(pod)?, container(pod)?);
     let own = folder.join(&pod.name);
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
@@ -368,7 +375,7 @@ fn make_pod(
     }
     let folders = mounts.values().cloned().collect();
     let config = match (pod.program, objects.config_of(&pod.name)) {
-        (Program::Broker, Some(text)) => Some(
+        (ServerKind::Broker, Some(text)) => Some(
             Properties::parse(text.as_bytes())
                 .with_context(|| format!("the configuration of {}", pod.name))?,
         ),
@@ -384,7 +391,7 @@ fn make_pod(
         "ROCKETMQ_HOSTS_FILE".to_owned(),
         folder.join("hosts").display().to_string(),
     );
-    if pod.program == Program::Broker {
+    if pod.program == ServerKind::Broker {
         env.insert(
             "ROCKETMQ_SHUTDOWN_DRAIN_MS".to_owned(),
             LOCAL_DRAIN_MS.to_owned(),
@@ -396,11 +403,11 @@ fn make_pod(
         Some(text) => members_of(text).with_context(peers)?,
         None => BTreeMap::new(),
     };
-    if matches!(addresses.network, Network::Shared { .. }) {
+    if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
         // A host name cannot contain a port, so on a single address the lists contain addresses.
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
-        if pod.program == Program::Broker {
+        if pod.program == ServerKind::Broker {
             // The fast port is always two below the main port. Each pod's block of ports has room for that.
             if let Ok((port, _)) = port_named(container, "ha", addresses, pod.place) {
                 env.insert(environment_name("haListenPort"), port.to_string());
@@ -411,12 +418,12 @@ fn make_pod(
             let list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
             env.insert("ROCKETMQ_NAMESRV_ADDR".to_owned(), list.join(";"));
             if let Some(master) = told(MASTER) {
-                let here = target_here(master, placed, addresses)
+                let here = local_address(master, placed, addresses)
                     .with_context(|| format!("{MASTER}: {master}"))?;
                 env.insert(environment_name(MASTER), here.to_string());
             }
             if let Some(text) = told(PEERS) {
-                members = members_here(text, placed, addresses).with_context(peers)?;
+                members = local_members(text, placed, addresses).with_context(peers)?;
                 let list: Vec<String> = members
                     .iter()
                     .map(|(id, address)| format!("{id}-{address}"))
@@ -425,8 +432,8 @@ fn make_pod(
             }
         }
     }
-    let (duty, group) = config.as_ref().map(duty_of).unzip();
-    Ok(Pod {
+    let (duty, group) = config.as_ref().map(role_and_group).unzip();
+    Ok(LocalPod {
         name: pod.name.clone(),
         program: pod.program,
         duty,
@@ -445,8 +452,8 @@ fn make_pod(
             .map_or(DEFAULT_GRACE, Duration::from_secs),
         members,
         tls: tls_of(spec),
-        enforces_users: enforces_users(spec),
-        signs: signs_of(spec),
+        enforces_users: enforces_auth(spec),
+        signs: password_rotation_of(spec),
     })
 }
 
@@ -462,7 +469,11 @@ fn probe_port(container: &Container) -> &str {
     }
 }
 
-fn environment(pod: &Placed<'_>, wanted: &[EnvVar], secrets: &Secrets) -> BTreeMap<String, String> {
+fn environment(
+    pod: &PlacedPod<'_>,
+    wanted: &[EnvVar],
+    secrets: &SecretMap,
+) -> BTreeMap<String, String> {
     let namespace = pod.set.metadata.namespace.clone().unwrap_or_default();
     let mut env = BTreeMap::new();
     for variable in wanted {
@@ -519,10 +530,10 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
 
 /// Maps folders in the container to local folders. `folder` is that of the cluster.
 fn mounts(
-    pod: &Placed<'_>,
+    pod: &PlacedPod<'_>,
     spec: &PodSpec,
     container: &Container,
-    secrets: &Secrets,
+    secrets: &SecretMap,
     folder: &Path,
 ) -> Result<BTreeMap<String, PathBuf>> {
     let claims = pod
@@ -540,7 +551,7 @@ fn mounts(
         let secret = secret.filter(|name| {
             TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
         });
-        let can_be_a_folder = secret.is_some() || volume.is_some_and(can_be_a_folder);
+        let can_be_a_folder = secret.is_some() || volume.is_some_and(maps_to_dir);
         if !claims.contains(&mount.name.as_str()) && !can_be_a_folder {
             bail!(
                 "{}: volume {} is of a kind that exists only in Kubernetes",
@@ -550,7 +561,7 @@ fn mounts(
         }
         let mut target = match secret {
             // All pods read the same files, and notice when one changes.
-            Some(name) => secrets::folder(folder, name),
+            Some(name) => secrets::secret_dir(folder, name),
             None => folder.join(&pod.name).join(&mount.name),
         };
         if let Some(sub) = &mount.sub_path {
@@ -561,7 +572,7 @@ fn mounts(
     Ok(mounts)
 }
 
-fn can_be_a_folder(volume: &Volume) -> bool {
+fn maps_to_dir(volume: &Volume) -> bool {
     volume.config_map.is_some() || volume.empty_dir.is_some()
 }
 
@@ -608,7 +619,7 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
 
 /// Writes each Service's name with the addresses of the pods that it selects. Services have no address of their own
 /// here, and clients need none.
-fn hosts(services: &[Service], placed: &[Placed<'_>]) -> String {
+fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");
     for service in services {
@@ -648,21 +659,21 @@ mod tests {
     use super::super::manifest;
     use super::*;
 
-    fn planned(spec: &str, network: Network) -> Plan {
+    fn planned(spec: &str, network: LoopbackNetwork) -> LocalPlan {
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo, namespace: shop}}\nspec: {spec}\n"
         );
         let manifest = manifest::parse(&text, None).unwrap();
         plan(
             &manifest.objects,
-            &Secrets::new(),
-            &mut Addresses::new(network),
+            &SecretMap::new(),
+            &mut PodAddresses::new(network),
             Path::new("/x/demo"),
         )
         .unwrap()
     }
 
-    const OWN: Network = Network::Own {
+    const OWN: LoopbackNetwork = LoopbackNetwork::Own {
         second: 9,
         third: 8,
     };
@@ -747,7 +758,7 @@ mod tests {
     fn with_one_address_ports_differ_and_names_are_not_needed() {
         let plan = planned(
             "{mode: single-master}",
-            Network::Shared { first_port: 20_000 },
+            LoopbackNetwork::Shared { first_port: 20_000 },
         );
         let [name_server, broker] = plan.pods.as_slice() else {
             panic!("{plan:?}")
@@ -764,11 +775,11 @@ mod tests {
 
     #[test]
     fn brokers_of_a_group_find_each_other_on_one_address() {
-        let shared = || Network::Shared { first_port: 20_000 };
+        let shared = || LoopbackNetwork::Shared { first_port: 20_000 };
         let plan = planned("{mode: 2m-2s-async}", shared());
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
-        assert_eq!(slave.duty, Some(Duty::Slave));
+        assert_eq!(slave.duty, Some(ConfiguredRole::Slave));
         assert_eq!(slave.group, "broker-1");
         let master = plan.pods.iter().find(|p| p.name == "demo-broker-1-0");
         let replication = &master.unwrap().env["ROCKETMQ_HA_LISTEN_PORT"];
@@ -777,10 +788,10 @@ mod tests {
             format!("127.0.0.1:{replication}")
         );
         let plan = planned("{mode: dledger}", shared());
-        let members: Vec<&Pod> = plan
+        let members: Vec<&LocalPod> = plan
             .pods
             .iter()
-            .filter(|p| p.duty == Some(Duty::Elected))
+            .filter(|p| p.duty == Some(ConfiguredRole::Elected))
             .collect();
         assert_eq!(members.len(), 3);
         for member in members {
@@ -793,29 +804,29 @@ mod tests {
 
     #[test]
     fn a_name_that_is_no_pod_of_the_cluster_is_told() {
-        let addresses = Addresses::new(Network::Shared { first_port: 20_000 });
+        let addresses = PodAddresses::new(LoopbackNetwork::Shared { first_port: 20_000 });
         for (wrong, why) in [
             ("n0-nobody:10911", "there is no such pod"),
             ("n0-nobody:x", "its port is not a number"),
             ("n0-nobody", "no port"),
             ("nobody", "no id"),
         ] {
-            let e = members_here(wrong, &[], &addresses).unwrap_err();
+            let e = local_members(wrong, &[], &addresses).unwrap_err();
             assert_eq!(e.to_string(), why);
         }
     }
 
     #[test]
     fn a_file_gives_a_broker_its_duty() {
-        let duty = |text: &str| duty_of(&Properties::parse(text.as_bytes()).unwrap());
+        let duty = |text: &str| role_and_group(&Properties::parse(text.as_bytes()).unwrap());
         assert_eq!(
             duty("brokerName=a\nbrokerRole=SLAVE\n"),
-            (Duty::Slave, "a".to_owned())
+            (ConfiguredRole::Slave, "a".to_owned())
         );
-        assert_eq!(duty("brokerRole=SYNC_MASTER\n").0, Duty::Master);
+        assert_eq!(duty("brokerRole=SYNC_MASTER\n").0, ConfiguredRole::Master);
         assert_eq!(
             duty("brokerRole=SLAVE\nenableDLegerCommitLog=true\n").0,
-            Duty::Elected
+            ConfiguredRole::Elected
         );
     }
 
@@ -847,11 +858,11 @@ mod tests {
         assert_eq!(before.pods[0], after.pods[0]);
         assert!(before.pods[0].needs_no_restart(&after.pods[0]));
         assert!(!before.pods[1].needs_no_restart(&after.pods[1]));
-        for network in [OWN, Network::Shared { first_port: 20_000 }] {
+        for network in [OWN, LoopbackNetwork::Shared { first_port: 20_000 }] {
             let members = |count: i32| {
                 let spec = format!("{{mode: dledger, broker: {{replicasPerGroup: {count}}}}}");
                 let plan = planned(&spec, network);
-                let first = |pod: &&Pod| pod.name == "demo-broker-0-0";
+                let first = |pod: &&LocalPod| pod.name == "demo-broker-0-0";
                 plan.pods.iter().find(first).unwrap().clone()
             };
             let (three, five) = (members(3), members(5));

@@ -17,14 +17,14 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::Pod;
+use super::plan::LocalPod;
 use super::state::{PodPhase, SUPERVISED};
-use super::supervisor::Board;
+use super::supervisor::StatusStore;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A process that has run for this long is restarted without a long pause.
-const STABLE: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// Interval of the first probes. It is short because a start takes only some tens of milliseconds.
 const PROBE_EAGER: Duration = Duration::from_millis(5);
 const EAGER_FOR: Duration = Duration::from_secs(2);
@@ -32,16 +32,16 @@ const PROBE_STARTING: Duration = Duration::from_millis(250);
 const PROBE_READY: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A pod counts as not ready after this many failed probes in a row.
-const FAILURES: u32 = 3;
+const FAILURE_THRESHOLD: u32 = 3;
 /// A larger log is renamed at the next start.
 const MAX_LOG: u64 = 16 * 1024 * 1024;
 /// Size of the log's end in which the reason of a crash is searched.
 const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Desired {
+pub(crate) enum DesiredPodState {
     Run {
-        pod: Arc<Pod>,
+        pod: Arc<LocalPod>,
         revision: u64,
     },
     Stop,
@@ -49,11 +49,15 @@ pub(crate) enum Desired {
     Kill,
 }
 
-pub(crate) async fn keep(name: String, mut desired: watch::Receiver<Desired>, board: Arc<Board>) {
-    let mut pause = FIRST_PAUSE;
+pub(crate) async fn supervise(
+    name: String,
+    mut desired: watch::Receiver<DesiredPodState>,
+    board: Arc<StatusStore>,
+) {
+    let mut pause = INITIAL_BACKOFF;
     loop {
         let wanted = desired.borrow_and_update().clone();
-        let Desired::Run { pod, revision } = wanted else {
+        let DesiredPodState::Run { pod, revision } = wanted else {
             break;
         };
         let started = Instant::now();
@@ -69,30 +73,33 @@ pub(crate) async fn keep(name: String, mut desired: watch::Receiver<Desired>, bo
                     p.revision = revision;
                     p.address = pod.address.to_string();
                 });
-                match watch_over(&mut child, &pod, &mut desired, &board).await {
+                match monitor(&mut child, &pod, &mut desired, &board).await {
                     Some(status) => describe(status, &pod.log),
                     None => {
                         board.update(&name, |p| p.phase = PodPhase::Stopping);
                         stop(&mut child, pod.grace, &mut desired).await;
-                        pause = FIRST_PAUSE;
+                        pause = INITIAL_BACKOFF;
                         continue;
                     }
                 }
             }
             Err(e) => format!("{e:#}"),
         };
-        if started.elapsed() > STABLE {
-            pause = FIRST_PAUSE;
+        if started.elapsed() > BACKOFF_RESET_AFTER {
+            pause = INITIAL_BACKOFF;
         }
         board.update(&name, |p| {
             p.phase = PodPhase::BackOff;
             p.live = false;
             p.pid = None;
             p.restarts += 1;
-            p.message = format!("{reason}; starts again in {}", crate::output::human(pause));
+            p.message = format!(
+                "{reason}; starts again in {}",
+                crate::output::format_duration(pause)
+            );
         });
         tokio::select! {
-            () = sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
+            () = sleep(pause) => pause = (pause * 2).min(MAX_BACKOFF),
             changed = desired.changed() => if changed.is_err() { break },
         }
     }
@@ -112,7 +119,7 @@ fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-fn start(pod: &Pod) -> Result<Child> {
+fn start(pod: &LocalPod) -> Result<Child> {
     for folder in &pod.folders {
         fs::create_dir_all(folder)
             .with_context(|| format!("cannot create the folder {}", folder.display()))?;
@@ -156,11 +163,11 @@ fn start(pod: &Pod) -> Result<Child> {
 }
 
 /// Probes until the process ends (returns its status) or must be changed (`None`).
-async fn watch_over(
+async fn monitor(
     child: &mut Child,
-    pod: &Pod,
-    desired: &mut watch::Receiver<Desired>,
-    board: &Board,
+    pod: &LocalPod,
+    desired: &mut watch::Receiver<DesiredPodState>,
+    board: &StatusStore,
 ) -> Option<ExitStatus> {
     let started = Instant::now();
     let probing = async {
@@ -190,7 +197,7 @@ async fn watch_over(
                     }
                     Err(reason) => {
                         failures += 1;
-                        if !ready || failures >= FAILURES {
+                        if !ready || failures >= FAILURE_THRESHOLD {
                             ready = false;
                             board.update(&pod.name, |p| {
                                 p.phase = PodPhase::Starting;
@@ -212,22 +219,22 @@ async fn watch_over(
     };
     tokio::select! {
         status = child.wait() => Some(status.unwrap_or_default()),
-        () = wanted_otherwise(pod, desired) => None,
+        () = wait_for_desired_change(pod, desired) => None,
         () = probing => None,
     }
 }
 
 /// Waits until this process is no longer wanted as it is.
-async fn wanted_otherwise(pod: &Pod, desired: &mut watch::Receiver<Desired>) {
+async fn wait_for_desired_change(pod: &LocalPod, desired: &mut watch::Receiver<DesiredPodState>) {
     while desired.changed().await.is_ok() {
         match &*desired.borrow_and_update() {
-            Desired::Run { pod: wanted, .. } if wanted.needs_no_restart(pod) => {}
+            DesiredPodState::Run { pod: wanted, .. } if wanted.needs_no_restart(pod) => {}
             _ => return,
         }
     }
 }
 
-async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<Desired>) {
+async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<DesiredPodState>) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
@@ -235,7 +242,7 @@ async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<
     let told = pid.is_some_and(|pid| kill_process(pid, Signal::TERM).is_ok());
     if told {
         let impatient = async {
-            while !matches!(*desired.borrow_and_update(), Desired::Kill) {
+            while !matches!(*desired.borrow_and_update(), DesiredPodState::Kill) {
                 if desired.changed().await.is_err() {
                     return;
                 }

@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow};
 use k8s_openapi::api::core::v1::Secret;
 use operator_core::build::names;
-use operator_core::security::{self, Data, Security};
+use operator_core::security::{self, SecretData, SecuritySettings};
 use operator_core::validate::ValidatedCluster;
-use remoting::tls::Pem;
-use remoting::{ClientConfig, Credentials, Tls};
+use remoting::tls::PemBundle;
+use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Secrets by name. It has no `Debug`, so that it gets into no log.
-pub(crate) type Secrets = BTreeMap<String, Data>;
+pub(crate) type SecretMap = BTreeMap<String, SecretData>;
 
 /// The folder of a Secret. `cluster` is the folder of the cluster.
-pub(super) fn folder(cluster: &Path, secret: &str) -> PathBuf {
+pub(super) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
     cluster.join("secrets").join(secret)
 }
 
 /// Reads a Secret from the file of a cluster.
-pub(super) fn of_object(object: Value) -> Result<(String, Data), String> {
+pub(super) fn parse_secret(object: Value) -> Result<(String, SecretData), String> {
     // The reason would quote a value.
     let expected = "expected text in stringData, and base64 in data; write numbers in quotes";
     let secret: Secret = serde_json::from_value(object).map_err(|_| expected.to_owned())?;
@@ -35,7 +35,7 @@ pub(super) fn of_object(object: Value) -> Result<(String, Data), String> {
     let encoded = secret.data.into_iter().flatten();
     let encoded = encoded.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()));
     let plain = secret.string_data.into_iter().flatten();
-    let data: Data = encoded.chain(plain).collect();
+    let data: SecretData = encoded.chain(plain).collect();
     // They become names of a folder and of its files.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let is_odd =
@@ -48,21 +48,21 @@ pub(super) fn of_object(object: Value) -> Result<(String, Data), String> {
     }
 }
 
-struct Store<'a> {
+struct SecretStore<'a> {
     cluster: &'a Path,
-    given: &'a Secrets,
-    all: Secrets,
+    given: &'a SecretMap,
+    all: SecretMap,
     /// Otherwise nothing is written.
     stores: bool,
 }
 
-impl Store<'_> {
-    fn read(&self, name: &str) -> Result<Option<Data>> {
+impl SecretStore<'_> {
+    fn read(&self, name: &str) -> Result<Option<SecretData>> {
         if let Some(given) = self.given.get(name) {
             return Ok(Some(given.clone()));
         }
-        let folder = folder(self.cluster, name);
-        let mut data = Data::new();
+        let folder = secret_dir(self.cluster, name);
+        let mut data = SecretData::new();
         for entry in std::fs::read_dir(&folder).into_iter().flatten() {
             let path = entry?.path();
             let key = path.file_name().unwrap_or_default().to_string_lossy();
@@ -76,8 +76,8 @@ impl Store<'_> {
         Ok(Some(data).filter(|data| !data.is_empty()))
     }
 
-    fn write(&self, name: &str, data: &Data) -> Result<()> {
-        let folder = folder(self.cluster, name);
+    fn write(&self, name: &str, data: &SecretData) -> Result<()> {
+        let folder = secret_dir(self.cluster, name);
         let made = std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -95,7 +95,11 @@ impl Store<'_> {
     }
 
     /// The content of a Secret, which is made if it does not exist, and stored.
-    fn ensure(&mut self, name: &str, make: impl FnOnce() -> Result<Data>) -> Result<Data> {
+    fn ensure(
+        &mut self,
+        name: &str,
+        make: impl FnOnce() -> Result<SecretData>,
+    ) -> Result<SecretData> {
         let data = match self.read(name)? {
             Some(data) => data,
             None => make()?,
@@ -103,7 +107,7 @@ impl Store<'_> {
         self.keep(name, data)
     }
 
-    fn keep(&mut self, name: &str, data: Data) -> Result<Data> {
+    fn keep(&mut self, name: &str, data: SecretData) -> Result<SecretData> {
         if self.stores {
             self.write(name, &data)?;
         }
@@ -111,7 +115,7 @@ impl Store<'_> {
         Ok(data)
     }
 
-    fn user(&mut self, secret: &str, name: &str) -> Result<Data> {
+    fn user(&mut self, secret: &str, name: &str) -> Result<SecretData> {
         self.ensure(secret, || Ok(security::user(name, random()?)))
     }
 
@@ -128,27 +132,27 @@ impl Store<'_> {
                 .as_ref()
                 .is_some_and(|tls| tls.extra_ca.is_none() && tls.checks)
             {
-                let pem = Pem {
+                let pem = PemBundle {
                     certificate: data[security::CERTIFICATE].clone(),
                     key: data[security::PRIVATE_KEY].clone(),
-                    trust: data.get(security::AUTHORITY).cloned(),
+                    trust: data.get(security::CA_CERTIFICATE).cloned(),
                 };
                 remoting::tls::verify_mutual(&pem, now)
                     .map_err(|error| unusable(name, &error.to_string()))?;
             }
             return self.keep(name, data).map(drop);
         }
-        let of_authority = names::authority_secret(&cluster.name);
+        let of_authority = names::ca_secret(&cluster.name);
         let authority = self.ensure(&of_authority, || {
-            Ok(security::authority(&cluster.name, now)?)
+            Ok(security::generate_ca(&cluster.name, now)?)
         })?;
-        let make = || Ok(security::certificate(cluster, &authority, now)?);
+        let make = || Ok(security::issue_certificate(cluster, &authority, now)?);
         let data = self.ensure(name, make)?;
         let expires = data
             .get(security::CERTIFICATE)
             .map(|text| remoting::tls::expires(text));
         match expires.flatten() {
-            Some(expires) if !security::is_due(expires, now) => Ok(()),
+            Some(expires) if !security::needs_renewal(expires, now) => Ok(()),
             _ => self.keep(name, make()?).map(drop),
         }
     }
@@ -159,9 +163,9 @@ impl Store<'_> {
         cluster: &ValidatedCluster,
         users: &BTreeMap<String, String>,
         now: i64,
-    ) -> Result<Secrets> {
+    ) -> Result<SecretMap> {
         if cluster.security.authentication.is_some() {
-            let check = |name: &str, data: &Data| {
+            let check = |name: &str, data: &SecretData| {
                 security::check_user(data).map_err(|why| unusable(name, &why))
             };
             let of_admin = names::admin_secret(&cluster.name);
@@ -170,9 +174,9 @@ impl Store<'_> {
             let signs = cluster.security.signs;
             for number in [Some(signs.with), signs.knows].into_iter().flatten() {
                 let name = names::internal_secret(&cluster.name, number);
-                let own = self.user(&name, &security::internal(number))?;
+                let own = self.user(&name, &security::internal_username(number))?;
                 check(&name, &own)?;
-                self.keep(&name, security::of_brokers(&own, &admin))?;
+                self.keep(&name, security::broker_secret_data(&own, &admin))?;
             }
             for (secret, user) in users {
                 let data = self.user(secret, user)?;
@@ -204,12 +208,12 @@ fn unusable(name: &str, why: &str) -> anyhow::Error {
 pub(super) fn prepare(
     folder: &Path,
     cluster: &ValidatedCluster,
-    given: &Secrets,
+    given: &SecretMap,
     users: &BTreeMap<String, String>,
     now: i64,
     stores: bool,
-) -> Result<Secrets> {
-    let store = Store {
+) -> Result<SecretMap> {
+    let store = SecretStore {
         cluster: folder,
         given,
         all: given.clone(),
@@ -219,7 +223,7 @@ pub(super) fn prepare(
 }
 
 /// The names of all Secrets with users: those of the objects `users`, of the first user, and of the brokers.
-pub(super) fn of_users(
+pub(super) fn user_secret_names(
     cluster: &ValidatedCluster,
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
@@ -232,7 +236,7 @@ pub(super) fn of_users(
 }
 
 /// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the Secrets that still count.
-pub(super) fn of_gone_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
+pub(super) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
     let stored = std::fs::read_dir(cluster.join("secrets"));
     let names: BTreeSet<String> = stored
         .into_iter()
@@ -244,7 +248,7 @@ pub(super) fn of_gone_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMa
     names
         .into_iter()
         .filter_map(|name| {
-            let path = folder(cluster, &name).join(security::USERNAME);
+            let path = secret_dir(cluster, &name).join(security::USERNAME);
             Some((name, std::fs::read_to_string(path).ok()?))
         })
         .collect()
@@ -253,7 +257,7 @@ pub(super) fn of_gone_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMa
 /// How this program reaches the servers of a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Access {
+pub(crate) struct ClusterAccess {
     /// The folder with the user of brokers and tools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     user: Option<PathBuf>,
@@ -271,9 +275,9 @@ pub(crate) struct Access {
     checks: bool,
 }
 
-impl Access {
-    pub(super) fn new(cluster_folder: &Path, name: &str, now: &Security) -> Self {
-        let of = |secret: String| folder(cluster_folder, &secret);
+impl ClusterAccess {
+    pub(super) fn new(cluster_folder: &Path, name: &str, now: &SecuritySettings) -> Self {
+        let of = |secret: String| secret_dir(cluster_folder, &secret);
         let user = now
             .authentication
             .map(|_| of(names::internal_secret(name, now.signs.with)));
@@ -295,15 +299,15 @@ impl Access {
     }
 
     /// Name of the first user, and the file with the password.
-    pub(crate) fn first_user(&self) -> Option<(String, PathBuf)> {
+    pub(crate) fn initial_user(&self) -> Option<(String, PathBuf)> {
         let folder = self.admin.as_ref()?;
         let name = std::fs::read_to_string(folder.join(security::USERNAME)).ok()?;
         Some((name, folder.join(security::PASSWORD)))
     }
 
     /// The file with the certificate that signs those of the servers.
-    pub(crate) fn authority(&self) -> Option<PathBuf> {
-        Some(self.tls.as_ref()?.join(security::AUTHORITY))
+    pub(crate) fn ca_path(&self) -> Option<PathBuf> {
+        Some(self.tls.as_ref()?.join(security::CA_CERTIFICATE))
     }
 
     /// Adds what `config` does not have.
@@ -327,10 +331,10 @@ impl Access {
             let trust = self.checks.then(|| {
                 std::iter::once(folder)
                     .chain(&self.extra_ca)
-                    .map(|directory| Ok(read(directory, security::AUTHORITY)? + "\n"))
+                    .map(|directory| Ok(read(directory, security::CA_CERTIFICATE)? + "\n"))
                     .collect::<Result<String>>()
             });
-            config.tls = Some(Tls::of_pem(&Pem {
+            config.tls = Some(TlsContext::from_pem(&PemBundle {
                 certificate: read(folder, security::CERTIFICATE)?,
                 key: read(folder, security::PRIVATE_KEY)?,
                 trust: trust.transpose()?,
@@ -350,7 +354,7 @@ mod tests {
     fn a_secret_of_the_file_has_text_in_both_forms_and_no_path() {
         let read = |name: &str| {
             let data = json!({"username": "bWU="});
-            of_object(
+            parse_secret(
                 json!({"metadata": {"name": name}, "data": data, "stringData": {"password": "p"}}),
             )
         };
@@ -363,7 +367,7 @@ mod tests {
             assert!(read(wrong).is_err(), "{wrong}");
         }
         let number =
-            of_object(json!({"metadata": {"name": "a"}, "stringData": {"password": 4711}}));
+            parse_secret(json!({"metadata": {"name": "a"}, "stringData": {"password": 4711}}));
         assert!(number.is_err_and(|why| !why.contains("4711")));
     }
 
@@ -378,7 +382,7 @@ mod tests {
             prepare(
                 folder.path(),
                 &cluster,
-                &Secrets::new(),
+                &SecretMap::new(),
                 &BTreeMap::new(),
                 now,
                 true,
@@ -388,7 +392,8 @@ mod tests {
         const DAY: i64 = 86_400;
         let (first, later, last) = (at(0), at(200 * DAY), at(300 * DAY));
         assert!(first == later && later != last);
-        let authority = |all: &Secrets| all["demo-rocketmq-tls"][security::AUTHORITY].clone();
+        let authority =
+            |all: &SecretMap| all["demo-rocketmq-tls"][security::CA_CERTIFICATE].clone();
         assert_eq!(authority(&first), authority(&last));
     }
 
@@ -402,7 +407,7 @@ mod tests {
             let cluster = super::super::manifest::parse(&manifest, None)
                 .unwrap()
                 .cluster;
-            let (given, users) = (Secrets::new(), BTreeMap::new());
+            let (given, users) = (SecretMap::new(), BTreeMap::new());
             super::prepare(folder.path(), &cluster, &given, &users, 0, false).map(drop)
         };
         check("{}").unwrap();

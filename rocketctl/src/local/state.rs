@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-use super::network::{Addresses, Network};
-use super::plan::Duty;
-use super::secrets::Access;
+use super::network::{LoopbackNetwork, PodAddresses};
+use super::plan::ConfiguredRole;
+use super::secrets::ClusterAccess;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and `mqshutdown` does not
 /// stop it.
@@ -49,8 +49,8 @@ impl DataRoot {
         &self.0
     }
 
-    pub(crate) fn cluster(&self, namespace: &str, name: &str) -> ClusterFolder {
-        ClusterFolder {
+    pub(crate) fn cluster(&self, namespace: &str, name: &str) -> ClusterDir {
+        ClusterDir {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             path: self.0.join(namespace).join(name),
@@ -58,7 +58,7 @@ impl DataRoot {
     }
 
     /// All clusters that were started and not deleted.
-    pub(crate) fn clusters(&self) -> Vec<ClusterFolder> {
+    pub(crate) fn clusters(&self) -> Vec<ClusterDir> {
         let names = |path: &Path| -> BTreeSet<String> {
             let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
             entries
@@ -79,7 +79,7 @@ impl DataRoot {
     }
 
     /// The networks of all clusters, running or not.
-    pub(crate) fn networks(&self) -> BTreeSet<Network> {
+    pub(crate) fn networks(&self) -> BTreeSet<LoopbackNetwork> {
         self.clusters()
             .iter()
             .filter_map(|c| c.addresses().ok().flatten())
@@ -89,18 +89,18 @@ impl DataRoot {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterFolder {
+pub(crate) struct ClusterDir {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) path: PathBuf,
 }
 
 /// The supervisor of a cluster holds this lock.
-pub(crate) struct Lock(
+pub(crate) struct SupervisorLock(
     #[expect(dead_code, reason = "the lock lasts as long as the file is open")] File,
 );
 
-impl ClusterFolder {
+impl ClusterDir {
     pub(crate) fn manifest(&self) -> PathBuf {
         self.path.join("cluster.yaml")
     }
@@ -119,7 +119,7 @@ impl ClusterFolder {
     }
 
     /// Takes the lock; `None` if another process has it.
-    pub(crate) fn lock(&self) -> Result<Option<Lock>> {
+    pub(crate) fn lock(&self) -> Result<Option<SupervisorLock>> {
         let path = self.path.join("lock");
         let file = File::options()
             .create(true)
@@ -128,7 +128,7 @@ impl ClusterFolder {
             .open(&path)
             .with_context(|| format!("cannot open {}", path.display()))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Lock(file))),
+            Ok(()) => Ok(Some(SupervisorLock(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(e)) => {
                 Err(e).with_context(|| format!("cannot lock {}", path.display()))
@@ -141,20 +141,20 @@ impl ClusterFolder {
     }
 
     /// The last state that the supervisor wrote; `None` if there is none yet.
-    pub(crate) fn state(&self) -> Option<State> {
+    pub(crate) fn state(&self) -> Option<LocalClusterState> {
         serde_json::from_slice(&std::fs::read(self.path.join("state.json")).ok()?).ok()
     }
 
-    pub(crate) fn write_state(&self, state: &State) -> Result<()> {
+    pub(crate) fn write_state(&self, state: &LocalClusterState) -> Result<()> {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
     /// Whether the removal of a broker group has begun and is not finished. The group takes no messages.
-    pub(crate) fn notes_removal(&self) -> bool {
+    pub(crate) fn is_removal_pending(&self) -> bool {
         self.path.join(REMOVAL).exists()
     }
 
-    pub(crate) fn note_removal(&self, goes_on: bool) -> Result<()> {
+    pub(crate) fn set_removal_pending(&self, goes_on: bool) -> Result<()> {
         if goes_on {
             return self.replace(REMOVAL, b"");
         }
@@ -166,7 +166,7 @@ impl ClusterFolder {
         }
     }
 
-    pub(crate) fn addresses(&self) -> Result<Option<Addresses>> {
+    pub(crate) fn addresses(&self) -> Result<Option<PodAddresses>> {
         let path = self.path.join("addresses.json");
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -177,7 +177,7 @@ impl ClusterFolder {
         }
     }
 
-    pub(crate) fn write_addresses(&self, addresses: &Addresses) -> Result<()> {
+    pub(crate) fn write_addresses(&self, addresses: &PodAddresses) -> Result<()> {
         self.replace("addresses.json", &serde_json::to_vec_pretty(addresses)?)
     }
 
@@ -208,7 +208,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Phase {
+pub(crate) enum ClusterPhase {
     Starting,
     Running,
     Updating,
@@ -235,7 +235,7 @@ pub(crate) struct PodState {
     pub(crate) program: String,
     /// The role according to the broker's file. In a dledger group only the brokers know the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) duty: Option<Duty>,
+    pub(crate) duty: Option<ConfiguredRole>,
     pub(crate) address: String,
     /// The address for gRPC clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -263,11 +263,11 @@ pub(crate) struct PodState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct State {
+pub(crate) struct LocalClusterState {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) supervisor: u32,
-    pub(crate) phase: Phase,
+    pub(crate) phase: ClusterPhase,
     /// Number of the last applied manifest. `up` waits for its own.
     pub(crate) revision: u64,
     /// Why the last manifest could not be applied.
@@ -275,13 +275,13 @@ pub(crate) struct State {
     pub(crate) problem: String,
     pub(crate) name_servers: Vec<String>,
     /// How commands reach the servers, if these have users or TLS.
-    #[serde(default, skip_serializing_if = "Access::is_open")]
-    pub(crate) access: Access,
+    #[serde(default, skip_serializing_if = "ClusterAccess::is_open")]
+    pub(crate) access: ClusterAccess,
     pub(crate) data: PathBuf,
     pub(crate) pods: Vec<PodState>,
 }
 
-impl State {
+impl LocalClusterState {
     pub(crate) fn ready(&self) -> usize {
         self.pods
             .iter()
@@ -291,7 +291,7 @@ impl State {
 }
 
 /// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster with users or TLS.
-pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<Access> {
+pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<ClusterAccess> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
     let running = root.clusters().into_iter();
     let states = running.filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()));
@@ -305,11 +305,14 @@ pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<Access> {
 }
 
 /// The running cluster for a command: the one with this name, or the only one.
-pub(crate) fn running(root: &DataRoot, wanted: Option<&str>) -> Result<(ClusterFolder, State)> {
+pub(crate) fn running(
+    root: &DataRoot,
+    wanted: Option<&str>,
+) -> Result<(ClusterDir, LocalClusterState)> {
     let folder = select(
         root.clusters()
             .into_iter()
-            .filter(ClusterFolder::is_running)
+            .filter(ClusterDir::is_running)
             .collect(),
         wanted,
         "running",
@@ -321,13 +324,13 @@ pub(crate) fn running(root: &DataRoot, wanted: Option<&str>) -> Result<(ClusterF
 }
 
 pub(crate) fn select(
-    mut found: Vec<ClusterFolder>,
+    mut found: Vec<ClusterDir>,
     wanted: Option<&str>,
     what: &str,
-) -> Result<ClusterFolder> {
+) -> Result<ClusterDir> {
     if let Some(wanted) = wanted {
         let matches =
-            |c: &ClusterFolder| c.name == wanted || format!("{}/{}", c.namespace, c.name) == wanted;
+            |c: &ClusterDir| c.name == wanted || format!("{}/{}", c.namespace, c.name) == wanted;
         found.retain(matches);
         if found.is_empty() {
             bail!("no local cluster {wanted} is {what}; `rocketctl status` lists them all");
@@ -337,7 +340,7 @@ pub(crate) fn select(
         0 => bail!("no local cluster is {what}; `rocketctl up -f FILE` starts one"),
         1 => Ok(found.remove(0)),
         _ => {
-            let names: Vec<String> = found.iter().map(ClusterFolder::title).collect();
+            let names: Vec<String> = found.iter().map(ClusterDir::title).collect();
             bail!(
                 "several local clusters are {what} ({}): say which one",
                 names.join(", ")

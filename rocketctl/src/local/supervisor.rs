@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use operator_core::build::{build, names};
-use operator_core::plan::Observed;
+use operator_core::plan::ObservedCluster;
 use operator_core::security;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -16,24 +16,26 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::manifest::{self, Manifest};
+use super::manifest::{self, ClusterManifest};
 use super::members;
-use super::network::{self, Addresses};
-use super::plan::{self, Duty, Plan, Pod, Program};
-use super::pod::{Desired, keep};
-use super::secrets::{self, Access, Secrets};
-use super::standing;
-use super::state::{ClusterFolder, DataRoot, Lock, Phase, PodPhase, PodState, State};
+use super::network::{self, PodAddresses};
+use super::plan::{self, ConfiguredRole, LocalPlan, LocalPod, ServerKind};
+use super::pod::{DesiredPodState, supervise};
+use super::roles;
+use super::secrets::{self, ClusterAccess, SecretMap};
+use super::state::{
+    ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, SupervisorLock,
+};
 
 /// The state of all pods. Tasks can wait for a change, and every change is also written to `state.json`.
-pub(crate) struct Board {
-    folder: ClusterFolder,
-    state: Mutex<State>,
+pub(crate) struct StatusStore {
+    folder: ClusterDir,
+    state: Mutex<LocalClusterState>,
     version: watch::Sender<u64>,
 }
 
-impl Board {
-    fn change(&self, change: impl FnOnce(&mut State)) {
+impl StatusStore {
+    fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
         let mut state = self.state.lock();
         let before = state.clone();
         change(&mut state);
@@ -55,11 +57,11 @@ impl Board {
         });
     }
 
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> LocalClusterState {
         self.state.lock().clone()
     }
 
-    async fn until(&self, mut done: impl FnMut(&State) -> bool) {
+    async fn wait_until(&self, mut done: impl FnMut(&LocalClusterState) -> bool) {
         let mut version = self.version.subscribe();
         while !done(&self.state.lock()) {
             // The sender belongs to `self`, so this cannot fail.
@@ -67,42 +69,42 @@ impl Board {
         }
     }
 
-    async fn until_pod(&self, name: &str, mut done: impl FnMut(&PodState) -> bool) {
-        self.until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
+    async fn wait_for_pod(&self, name: &str, mut done: impl FnMut(&PodState) -> bool) {
+        self.wait_until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
             .await;
     }
 }
 
-struct Kept {
-    desired: watch::Sender<Desired>,
-    pod: Arc<Pod>,
+struct PodHandle {
+    desired: watch::Sender<DesiredPodState>,
+    pod: Arc<LocalPod>,
     task: JoinHandle<()>,
 }
 
 pub(crate) struct Supervisor {
-    folder: ClusterFolder,
-    board: Arc<Board>,
-    pods: BTreeMap<String, Kept>,
+    folder: ClusterDir,
+    status_store: Arc<StatusStore>,
+    pods: BTreeMap<String, PodHandle>,
     /// The last applied resource, for the rules about changes.
     applied: Option<Value>,
-    _lock: Lock,
+    _lock: SupervisorLock,
 }
 
 /// What the servers should run next. With users and certificates there are steps between one setting and the other, so
 /// that the servers reach each other at any time.
-pub(crate) struct Step {
-    plan: Plan,
-    secrets: Secrets,
-    access: Access,
+pub(crate) struct RolloutStep {
+    plan: LocalPlan,
+    secrets: SecretMap,
+    access: ClusterAccess,
     is_last: bool,
 }
 
 /// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
 /// before it restart servers, so they must not begin.
 pub(super) fn check(
-    folder: &ClusterFolder,
-    manifest: &Manifest,
-    addresses: &Addresses,
+    folder: &ClusterDir,
+    manifest: &ClusterManifest,
+    addresses: &PodAddresses,
 ) -> Result<()> {
     let (path, cluster) = (&folder.path, &manifest.cluster);
     let now = jiff::Timestamp::now().as_second();
@@ -113,27 +115,27 @@ pub(super) fn check(
 
 /// The next step of a running cluster with these pods.
 fn step(
-    folder: &ClusterFolder,
-    manifest: &Manifest,
-    pods: &[Arc<Pod>],
-    addresses: &mut Addresses,
-) -> Result<Step> {
+    folder: &ClusterDir,
+    manifest: &ClusterManifest,
+    pods: &[Arc<LocalPod>],
+    addresses: &mut PodAddresses,
+) -> Result<RolloutStep> {
     check(folder, manifest, addresses)?;
-    let observed = Observed {
+    let observed = ObservedCluster {
         pods: pods.iter().map(|pod| pod.observed()).collect(),
-        ..Observed::default()
+        ..ObservedCluster::default()
     };
     let mut cluster = manifest.cluster.clone();
-    cluster.security = security::now(&cluster, &observed);
+    cluster.security = security::effective_settings(&cluster, &observed);
     let (path, users) = (&folder.path, manifest.topics.users());
     let now = jiff::Timestamp::now().as_second();
     let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
     let plan = plan::plan(&build(&cluster), &secrets, addresses, path)?;
     folder.write_addresses(addresses)?;
-    Ok(Step {
+    Ok(RolloutStep {
         plan,
         secrets,
-        access: Access::new(path, &cluster.name, &cluster.security),
+        access: ClusterAccess::new(path, &cluster.name, &cluster.security),
         is_last: cluster.security == manifest.cluster.security,
     })
 }
@@ -141,21 +143,21 @@ fn step(
 /// Does everything that can fail because of a user's mistake, before any process starts.
 pub(crate) fn prepare(
     root: &DataRoot,
-    folder: &ClusterFolder,
-    manifest: &Manifest,
+    folder: &ClusterDir,
+    manifest: &ClusterManifest,
     single_address: bool,
-) -> Result<Step> {
+) -> Result<RolloutStep> {
     let mut addresses = match folder.addresses()? {
         Some(addresses) => addresses,
         None => {
-            let many = !single_address && network::many_addresses();
+            let many = !single_address && network::has_loopback_range();
             let seed = format!(
                 "{}/{}/{}",
                 root.path().display(),
                 folder.namespace,
                 folder.name
             );
-            Addresses::new(network::choose(
+            PodAddresses::new(network::choose(
                 &seed,
                 &root.networks(),
                 many,
@@ -169,28 +171,28 @@ pub(crate) fn prepare(
 }
 
 impl Supervisor {
-    pub(crate) fn new(folder: ClusterFolder, lock: Lock) -> Result<Self> {
-        let state = State {
+    pub(crate) fn new(folder: ClusterDir, lock: SupervisorLock) -> Result<Self> {
+        let state = LocalClusterState {
             namespace: folder.namespace.clone(),
             name: folder.name.clone(),
             supervisor: std::process::id(),
-            phase: Phase::Starting,
+            phase: ClusterPhase::Starting,
             revision: 0,
             problem: String::new(),
             name_servers: Vec::new(),
-            access: Access::default(),
+            access: ClusterAccess::default(),
             data: folder.path.clone(),
             pods: Vec::new(),
         };
         folder.write_state(&state)?;
-        let board = Arc::new(Board {
+        let board = Arc::new(StatusStore {
             folder: folder.clone(),
             state: Mutex::new(state),
             version: watch::Sender::new(0),
         });
         Ok(Self {
             folder,
-            board,
+            status_store: board,
             pods: BTreeMap::new(),
             applied: None,
             _lock: lock,
@@ -200,13 +202,13 @@ impl Supervisor {
     /// Runs until it is told to stop. `show` is called after each change.
     pub(crate) async fn run(
         mut self,
-        manifest: Manifest,
-        first: Step,
-        mut show: impl FnMut(&State),
+        manifest: ClusterManifest,
+        first: RolloutStep,
+        mut show: impl FnMut(&LocalClusterState),
     ) -> Result<()> {
-        let mut signals = Signals::new()?;
-        let mut version = self.board.version.subscribe();
-        let board = self.board.clone();
+        let mut signals = SignalListener::new()?;
+        let mut version = self.status_store.version.subscribe();
+        let board = self.status_store.clone();
         let mut next = Some((manifest, first));
         loop {
             let told = {
@@ -226,8 +228,8 @@ impl Supervisor {
                 }
             };
             match told {
-                Told::Stop => break,
-                Told::Apply => next = self.read_again(),
+                SupervisorSignal::Stop => break,
+                SupervisorSignal::Apply => next = self.reload_manifest(),
             }
         }
         self.stop(&mut signals, &mut show).await;
@@ -235,46 +237,46 @@ impl Supervisor {
     }
 
     /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and nothing changes.
-    fn read_again(&self) -> Option<(Manifest, Step)> {
-        let read = || -> Result<(Manifest, Step)> {
+    fn reload_manifest(&self) -> Option<(ClusterManifest, RolloutStep)> {
+        let read = || -> Result<(ClusterManifest, RolloutStep)> {
             let path = self.folder.manifest();
             let manifest = manifest::check(&path, &manifest::read(&path)?, self.applied.as_ref())?;
             let step = self.next_step(&manifest)?;
             Ok((manifest, step))
         };
-        read().map_err(|error| self.give_up(&error)).ok()
+        read().map_err(|error| self.report_failure(&error)).ok()
     }
 
-    fn next_step(&self, manifest: &Manifest) -> Result<Step> {
+    fn next_step(&self, manifest: &ClusterManifest) -> Result<RolloutStep> {
         let addresses = self.folder.addresses()?;
         let mut addresses = addresses.context("addresses.json is missing")?;
         let pods: Vec<_> = self.pods.values().map(|kept| kept.pod.clone()).collect();
         step(&self.folder, manifest, &pods, &mut addresses)
     }
 
-    fn give_up(&self, error: &anyhow::Error) {
-        self.board.change(|s| {
+    fn report_failure(&self, error: &anyhow::Error) {
+        self.status_store.change(|s| {
             s.revision += 1;
             s.problem = format!("{error:#}");
-            s.phase = Phase::Running;
+            s.phase = ClusterPhase::Running;
         });
     }
 
-    async fn apply(&mut self, manifest: Manifest, mut step: Step) {
+    async fn apply(&mut self, manifest: ClusterManifest, mut step: RolloutStep) {
         self.applied = Some(manifest.value.clone());
         loop {
-            self.carry_out(&step).await;
+            self.execute(&step).await;
             if step.is_last {
                 break;
             }
             step = match self.next_step(&manifest) {
                 Ok(next) => next,
-                Err(error) => return self.give_up(&error),
+                Err(error) => return self.report_failure(&error),
             };
         }
-        let declared = self.declare(&manifest, &step).await;
-        self.board.change(|s| {
-            s.phase = Phase::Running;
+        let declared = self.apply_metadata(&manifest, &step).await;
+        self.status_store.change(|s| {
+            s.phase = ClusterPhase::Running;
             if let Err(error) = declared {
                 s.problem = format!("{error:#}");
             }
@@ -282,13 +284,14 @@ impl Supervisor {
     }
 
     /// Lets the brokers have the topics, consumer groups and users of the file.
-    async fn declare(&self, manifest: &Manifest, step: &Step) -> Result<()> {
+    async fn apply_metadata(&self, manifest: &ClusterManifest, step: &RolloutStep) -> Result<()> {
         // Without access control brokers have no users, whatever Secrets are in the file.
-        let no_secrets = Secrets::new();
+        let no_secrets = SecretMap::new();
         let (secrets, gone) = match manifest.cluster.security.authentication {
             Some(_) => {
-                let in_use = secrets::of_users(&manifest.cluster, &manifest.topics.users());
-                let gone = secrets::of_gone_users(&self.folder.path, &in_use);
+                let in_use =
+                    secrets::user_secret_names(&manifest.cluster, &manifest.topics.users());
+                let gone = secrets::removed_users(&self.folder.path, &in_use);
                 (&step.secrets, gone)
             }
             None => (&no_secrets, BTreeMap::new()),
@@ -301,7 +304,7 @@ impl Supervisor {
         topics.apply(&name_servers, secrets, &admin, &users).await?;
         // A user that is created again gets another password.
         for secret in gone.keys() {
-            let path = secrets::folder(&self.folder.path, secret);
+            let path = secrets::secret_dir(&self.folder.path, secret);
             std::fs::remove_dir_all(&path)
                 .with_context(|| format!("cannot delete {}", path.display()))?;
         }
@@ -309,15 +312,15 @@ impl Supervisor {
     }
 
     /// Lets all pods run as a step says.
-    async fn carry_out(&mut self, step: &Step) {
+    async fn execute(&mut self, step: &RolloutStep) {
         let plan = &step.plan;
         let mut revision = 0;
-        self.board.change(|s| {
+        self.status_store.change(|s| {
             s.revision += 1;
             s.phase = if s.revision == 1 {
-                Phase::Starting
+                ClusterPhase::Starting
             } else {
-                Phase::Updating
+                ClusterPhase::Updating
             };
             s.problem.clear();
             s.name_servers = plan.name_servers.iter().map(ToString::to_string).collect();
@@ -325,10 +328,10 @@ impl Supervisor {
             revision = s.revision;
         });
         if let Err(e) = self.folder.replace("hosts", plan.hosts.as_bytes()) {
-            self.board.change(|s| s.problem = format!("{e:#}"));
+            self.status_store.change(|s| s.problem = format!("{e:#}"));
         }
         // A newer manifest interrupted the last one before this pod was stopped.
-        let stopping = |kept: &Kept| matches!(*kept.desired.borrow(), Desired::Stop);
+        let stopping = |kept: &PodHandle| matches!(*kept.desired.borrow(), DesiredPodState::Stop);
         let leaving: Vec<String> = self
             .pods
             .iter()
@@ -338,8 +341,8 @@ impl Supervisor {
         for name in leaving {
             self.remove(&name).await;
         }
-        for program in [Program::NameServer, Program::Broker] {
-            let pods: Vec<Arc<Pod>> = plan
+        for program in [ServerKind::NameServer, ServerKind::Broker] {
+            let pods: Vec<Arc<LocalPod>> = plan
                 .pods
                 .iter()
                 .filter(|p| p.program == program)
@@ -354,14 +357,14 @@ impl Supervisor {
             }
             let stays = |name: &String| plan.pods.iter().any(|p| p.name == *name);
             let resized = !new.is_empty() || !self.pods.keys().all(stays);
-            if program == Program::Broker && resized {
-                self.settle_members(plan).await;
+            if program == ServerKind::Broker && resized {
+                self.converge_members(plan).await;
             }
             for pod in &new {
                 // Brokers only need name servers that listen. These are ready only after brokers have registered.
-                self.board
-                    .until_pod(&pod.name, |p| {
-                        if program == Program::NameServer {
+                self.status_store
+                    .wait_for_pod(&pod.name, |p| {
+                        if program == ServerKind::NameServer {
                             p.live
                         } else {
                             p.phase == PodPhase::Ready
@@ -371,7 +374,7 @@ impl Supervisor {
             }
             self.roll(old, plan, revision).await;
         }
-        self.settle_members(plan).await;
+        self.converge_members(plan).await;
         let gone: Vec<String> = self
             .pods
             .keys()
@@ -381,13 +384,13 @@ impl Supervisor {
         for name in gone {
             self.remove(&name).await;
         }
-        self.board
-            .until(|s| s.pods.iter().all(|p| p.phase == PodPhase::Ready))
+        self.status_store
+            .wait_until(|s| s.pods.iter().all(|p| p.phase == PodPhase::Ready))
             .await;
     }
 
-    fn start(&mut self, pod: &Arc<Pod>, revision: u64) {
-        self.board.change(|s| {
+    fn start(&mut self, pod: &Arc<LocalPod>, revision: u64) {
+        self.status_store.change(|s| {
             s.pods.push(PodState {
                 name: pod.name.clone(),
                 program: pod.program.command().to_owned(),
@@ -404,17 +407,25 @@ impl Supervisor {
                 ready_after_ms: None,
                 log: pod.log.clone(),
             });
-            s.pods
-                .sort_by_key(|p| (p.program != Program::NameServer.command(), p.name.clone()));
+            s.pods.sort_by_key(|p| {
+                (
+                    p.program != ServerKind::NameServer.command(),
+                    p.name.clone(),
+                )
+            });
         });
-        let (desired, receiver) = watch::channel(Desired::Run {
+        let (desired, receiver) = watch::channel(DesiredPodState::Run {
             pod: pod.clone(),
             revision,
         });
-        let task = tokio::spawn(keep(pod.name.clone(), receiver, self.board.clone()));
+        let task = tokio::spawn(supervise(
+            pod.name.clone(),
+            receiver,
+            self.status_store.clone(),
+        ));
         self.pods.insert(
             pod.name.clone(),
-            Kept {
+            PodHandle {
                 desired,
                 pod: pod.clone(),
                 task,
@@ -424,19 +435,19 @@ impl Supervisor {
 
     /// Waits until every dledger group has the members of the plan. The group removes a member before its pod is
     /// stopped.
-    async fn settle_members(&self, plan: &Plan) {
-        let wanted: BTreeMap<&String, &Pod> = plan
+    async fn converge_members(&self, plan: &LocalPlan) {
+        let wanted: BTreeMap<&String, &LocalPod> = plan
             .pods
             .iter()
-            .filter(|pod| pod.duty == Some(Duty::Elected))
+            .filter(|pod| pod.duty == Some(ConfiguredRole::Elected))
             .map(|pod| (&pod.group, pod))
             .collect();
         for (group, one) in wanted {
             let runs = self.pods.values().map(|kept| kept.pod.clone());
-            let pods: Vec<Arc<Pod>> = runs.filter(|pod| pod.group == *group).collect();
-            members::settle(&pods, &one.members, |why| {
+            let pods: Vec<Arc<LocalPod>> = runs.filter(|pod| pod.group == *group).collect();
+            members::converge(&pods, &one.members, |why| {
                 for pod in &pods {
-                    self.board.update(&pod.name, |p| {
+                    self.status_store.update(&pod.name, |p| {
                         if p.phase != PodPhase::Ready {
                             p.message = why.to_owned();
                         }
@@ -450,7 +461,7 @@ impl Supervisor {
     /// Restarts pods with changed settings one at a time and waits for each. Slaves restart before their master and
     /// followers before their leader, so that a master finds its slaves again, and a dledger group has only one change
     /// of its leader.
-    async fn roll(&mut self, pods: Vec<Arc<Pod>>, plan: &Plan, revision: u64) {
+    async fn roll(&mut self, pods: Vec<Arc<LocalPod>>, plan: &LocalPlan, revision: u64) {
         let mut left = Vec::new();
         for pod in pods {
             let Some(kept) = self.pods.get_mut(&pod.name) else {
@@ -461,13 +472,17 @@ impl Supervisor {
             } else if kept.pod != pod {
                 // Used at its next start.
                 kept.pod = pod.clone();
-                kept.desired.send_replace(Desired::Run { pod, revision });
+                kept.desired
+                    .send_replace(DesiredPodState::Run { pod, revision });
             }
         }
         loop {
             // The roles are read again each time, because a restart can change the leader.
-            let masters = if left.iter().any(|pod| pod.duty == Some(Duty::Elected)) {
-                standing::masters(&plan.name_servers, &plan.pods).await
+            let masters = if left
+                .iter()
+                .any(|pod| pod.duty == Some(ConfiguredRole::Elected))
+            {
+                roles::masters(&plan.name_servers, &plan.pods).await
             } else {
                 BTreeSet::new()
             };
@@ -480,9 +495,10 @@ impl Supervisor {
             };
             kept.pod = pod.clone();
             let name = pod.name.clone();
-            kept.desired.send_replace(Desired::Run { pod, revision });
-            self.board
-                .until_pod(&name, |p| {
+            kept.desired
+                .send_replace(DesiredPodState::Run { pod, revision });
+            self.status_store
+                .wait_for_pod(&name, |p| {
                     p.revision == revision && p.phase == PodPhase::Ready
                 })
                 .await;
@@ -491,34 +507,40 @@ impl Supervisor {
 
     async fn remove(&mut self, name: &str) {
         if let Some(kept) = self.pods.get(name) {
-            kept.desired.send_replace(Desired::Stop);
-            self.board
-                .until_pod(name, |p| p.phase == PodPhase::Stopped)
+            kept.desired.send_replace(DesiredPodState::Stop);
+            self.status_store
+                .wait_for_pod(name, |p| p.phase == PodPhase::Stopped)
                 .await;
         }
         self.pods.remove(name);
-        self.board.change(|s| s.pods.retain(|p| p.name != name));
+        self.status_store
+            .change(|s| s.pods.retain(|p| p.name != name));
     }
 
     /// Stops masters first, while their slaves can still copy the last messages, and name servers last, so that brokers
     /// can unregister. A second signal kills everything at once.
-    async fn stop(mut self, signals: &mut Signals, show: &mut impl FnMut(&State)) {
-        self.board.change(|s| s.phase = Phase::Stopping);
+    async fn stop(
+        mut self,
+        signals: &mut SignalListener,
+        show: &mut impl FnMut(&LocalClusterState),
+    ) {
+        self.status_store
+            .change(|s| s.phase = ClusterPhase::Stopping);
         for stage in 0..=LAST_TO_STOP {
-            let mut going: BTreeMap<String, Kept> = BTreeMap::new();
+            let mut going: BTreeMap<String, PodHandle> = BTreeMap::new();
             let names: Vec<String> = self
                 .pods
                 .iter()
-                .filter(|(_, k)| stage_of_stop(&k.pod) == stage)
+                .filter(|(_, k)| shutdown_stage(&k.pod) == stage)
                 .map(|(n, _)| n.clone())
                 .collect();
             for name in names {
                 if let Some(kept) = self.pods.remove(&name) {
-                    kept.desired.send_replace(Desired::Stop);
+                    kept.desired.send_replace(DesiredPodState::Stop);
                     going.insert(name, kept);
                 }
             }
-            let mut version = self.board.version.subscribe();
+            let mut version = self.status_store.version.subscribe();
             for (name, kept) in &mut going {
                 loop {
                     tokio::select! {
@@ -529,23 +551,23 @@ impl Supervisor {
                             break;
                         }
                         _ = signals.next() => {
-                            kept.desired.send_replace(Desired::Kill);
+                            kept.desired.send_replace(DesiredPodState::Kill);
                         }
-                        _ = version.changed() => show(&self.board.state()),
+                        _ = version.changed() => show(&self.status_store.state()),
                     }
                 }
             }
-            show(&self.board.state());
+            show(&self.status_store.state());
         }
     }
 }
 
 /// The pod that restarts next: group by group, slaves and followers first, then masters.
-fn next_to_roll(left: &[Arc<Pod>], masters: &BTreeSet<String>) -> Option<Arc<Pod>> {
-    let rank = |pod: &Pod| match pod.duty {
-        None | Some(Duty::Slave) => 0,
-        Some(Duty::Elected) => 1 + i32::from(masters.contains(&pod.name)),
-        Some(Duty::Master) => 2,
+fn next_to_roll(left: &[Arc<LocalPod>], masters: &BTreeSet<String>) -> Option<Arc<LocalPod>> {
+    let rank = |pod: &LocalPod| match pod.duty {
+        None | Some(ConfiguredRole::Slave) => 0,
+        Some(ConfiguredRole::Elected) => 1 + i32::from(masters.contains(&pod.name)),
+        Some(ConfiguredRole::Master) => 2,
     };
     left.iter()
         .min_by_key(|pod| (pod.group.clone(), rank(pod), pod.name.clone()))
@@ -556,27 +578,27 @@ const LAST_TO_STOP: u8 = 2;
 
 /// Pods of one stage stop at the same time. The members of a dledger group are in one stage, because their leader may
 /// change at any moment.
-fn stage_of_stop(pod: &Pod) -> u8 {
+fn shutdown_stage(pod: &LocalPod) -> u8 {
     match pod.duty {
-        Some(Duty::Master | Duty::Elected) => 0,
-        Some(Duty::Slave) => 1,
+        Some(ConfiguredRole::Master | ConfiguredRole::Elected) => 0,
+        Some(ConfiguredRole::Slave) => 1,
         None => LAST_TO_STOP,
     }
 }
 
-enum Told {
+enum SupervisorSignal {
     Stop,
     Apply,
 }
 
-struct Signals {
+struct SignalListener {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
     apply: Signal,
 }
 
-impl Signals {
+impl SignalListener {
     fn new() -> Result<Self> {
         let of = |kind| signal(kind).context("cannot listen to signals");
         Ok(Self {
@@ -587,12 +609,12 @@ impl Signals {
         })
     }
 
-    async fn next(&mut self) -> Told {
+    async fn next(&mut self) -> SupervisorSignal {
         tokio::select! {
-            _ = self.terminate.recv() => Told::Stop,
-            _ = self.interrupt.recv() => Told::Stop,
-            _ = self.hangup.recv() => Told::Stop,
-            _ = self.apply.recv() => Told::Apply,
+            _ = self.terminate.recv() => SupervisorSignal::Stop,
+            _ = self.interrupt.recv() => SupervisorSignal::Stop,
+            _ = self.hangup.recv() => SupervisorSignal::Stop,
+            _ = self.apply.recv() => SupervisorSignal::Apply,
         }
     }
 }
@@ -603,11 +625,11 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
     use std::time::Duration;
 
-    fn pod(name: &str, group: &str, duty: Option<Duty>) -> Arc<Pod> {
+    fn pod(name: &str, group: &str, duty: Option<ConfiguredRole>) -> Arc<LocalPod> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        Arc::new(Pod {
+        Arc::new(LocalPod {
             name: name.to_owned(),
-            program: duty.map_or(Program::NameServer, |_| Program::Broker),
+            program: duty.map_or(ServerKind::NameServer, |_| ServerKind::Broker),
             duty,
             group: group.to_owned(),
             args: Vec::new(),
@@ -626,7 +648,7 @@ mod tests {
         })
     }
 
-    fn order(mut left: Vec<Arc<Pod>>, masters: &[&str]) -> Vec<String> {
+    fn order(mut left: Vec<Arc<LocalPod>>, masters: &[&str]) -> Vec<String> {
         let masters = masters.iter().map(|m| (*m).to_owned()).collect();
         let mut order = Vec::new();
         while let Some(next) = next_to_roll(&left, &masters) {
@@ -638,7 +660,7 @@ mod tests {
 
     #[test]
     fn who_copies_is_restarted_before_who_is_copied_from() {
-        let (master, slave) = (Some(Duty::Master), Some(Duty::Slave));
+        let (master, slave) = (Some(ConfiguredRole::Master), Some(ConfiguredRole::Slave));
         let pods = vec![
             pod("b-0-0", "b-0", master),
             pod("b-0-1", "b-0", slave),
@@ -650,7 +672,7 @@ mod tests {
             order(pods, &[]),
             ["b-0-1", "b-0-2", "b-0-0", "b-1-1", "b-1-0"]
         );
-        let elected = Some(Duty::Elected);
+        let elected = Some(ConfiguredRole::Elected);
         let pods = ["b-0-0", "b-0-1", "b-0-2"]
             .map(|name| pod(name, "b-0", elected))
             .to_vec();
@@ -659,9 +681,9 @@ mod tests {
 
     #[test]
     fn masters_stop_before_slaves_and_these_before_name_servers() {
-        let stage = |duty| stage_of_stop(&pod("p", "g", duty));
-        assert!(stage(Some(Duty::Master)) < stage(Some(Duty::Slave)));
-        assert!(stage(Some(Duty::Slave)) < stage(None));
+        let stage = |duty| shutdown_stage(&pod("p", "g", duty));
+        assert!(stage(Some(ConfiguredRole::Master)) < stage(Some(ConfiguredRole::Slave)));
+        assert!(stage(Some(ConfiguredRole::Slave)) < stage(None));
         assert_eq!(stage(None), LAST_TO_STOP);
     }
 }

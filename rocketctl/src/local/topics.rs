@@ -6,24 +6,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, bail};
 use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{self, BrokerGroup, Declaration, Declared, Kind};
+use operator_core::topics::{
+    self, BrokerGroupMetadata, DesiredMetadata, MetadataKind, MetadataResource,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::secrets::Secrets;
+use super::secrets::SecretMap;
 use crate::admin::{admin, masters_of};
 
 /// The topics, consumer groups and users of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Topics {
-    topics: Vec<Declaration>,
-    groups: Vec<Declaration>,
-    users: Vec<Declaration>,
+pub(crate) struct ManifestMetadata {
+    topics: Vec<DesiredMetadata>,
+    groups: Vec<DesiredMetadata>,
+    users: Vec<DesiredMetadata>,
 }
 
-impl Topics {
+impl ManifestMetadata {
     /// Reads the checked objects that belong to this cluster.
-    pub(crate) fn of(cluster: &str, objects: &[Value]) -> Result<Self, String> {
+    pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, String> {
         Ok(Self {
             topics: declarations::<RocketTopic>(cluster, "RocketTopic", objects)?,
             groups: declarations::<RocketConsumerGroup>(cluster, "RocketConsumerGroup", objects)?,
@@ -44,7 +46,7 @@ impl Topics {
     pub(crate) async fn apply(
         &self,
         name_servers: &str,
-        secrets: &Secrets,
+        secrets: &SecretMap,
         admin_secret: &str,
         gone: &BTreeSet<String>,
     ) -> Result<()> {
@@ -58,7 +60,7 @@ impl Topics {
             })
         });
         if let Some(data) = secrets.get(admin_secret) {
-            users.push(topics::first_user(
+            users.push(topics::initial_user(
                 admin_secret,
                 &data[USERNAME],
                 &data[PASSWORD],
@@ -66,21 +68,21 @@ impl Topics {
         }
         // Users come first: whoever waits for a topic may use it at once.
         for (kind, declarations) in [
-            (Kind::User, &users),
-            (Kind::Topic, &self.topics),
-            (Kind::ConsumerGroup, &self.groups),
+            (MetadataKind::User, &users),
+            (MetadataKind::Topic, &self.topics),
+            (MetadataKind::ConsumerGroup, &self.groups),
         ] {
             let gone = match kind {
-                Kind::User => gone.clone(),
-                Kind::Topic | Kind::ConsumerGroup => BTreeSet::new(),
+                MetadataKind::User => gone.clone(),
+                MetadataKind::Topic | MetadataKind::ConsumerGroup => BTreeSet::new(),
             };
             if declarations.is_empty() && gone.is_empty() {
                 continue;
             }
             let table = match kind {
-                Kind::Topic => admin::Table::Topics,
-                Kind::ConsumerGroup => admin::Table::ConsumerGroups,
-                Kind::User => admin::Table::Users,
+                MetadataKind::Topic => admin::MetadataKind::Topics,
+                MetadataKind::ConsumerGroup => admin::MetadataKind::ConsumerGroups,
+                MetadataKind::User => admin::MetadataKind::Users,
             };
             let admin = admin(name_servers);
             let masters = masters_of(&admin, None).await?;
@@ -91,7 +93,7 @@ impl Topics {
                 let wanted = |name: &str| names.contains(name);
                 let rows = admin.settings(address, table, None, wanted).await?;
                 let table = rows.map(|(_, rows)| rows).unwrap_or_default();
-                brokers.push(BrokerGroup::new(name, Ok(table)));
+                brokers.push(BrokerGroupMetadata::new(name, Ok(table)));
             }
             let plan = topics::plan(kind, declarations, &brokers, &gone);
             for deletion in plan.deletions {
@@ -117,7 +119,7 @@ impl Topics {
 }
 
 /// Objects that name another cluster than the one of the file, each as a problem.
-pub(super) fn strangers(cluster: &str, objects: &[Value]) -> Vec<String> {
+pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
     let strange = objects
         .iter()
         .filter(|object| object["spec"]["cluster"] != cluster);
@@ -134,11 +136,11 @@ pub(super) fn strangers(cluster: &str, objects: &[Value]) -> Vec<String> {
         .collect()
 }
 
-fn declarations<K: Declared + DeserializeOwned>(
+fn declarations<K: MetadataResource + DeserializeOwned>(
     cluster: &str,
     kind: &str,
     objects: &[Value],
-) -> Result<Vec<Declaration>, String> {
+) -> Result<Vec<DesiredMetadata>, String> {
     let own = objects.iter().filter(|object| object["kind"] == kind);
     let mut found = Vec::new();
     for object in own {

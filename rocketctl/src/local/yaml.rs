@@ -15,7 +15,7 @@ const MAX_DEPTH: usize = 100;
 
 /// All documents that are not empty. An error is a sentence with the line number.
 pub(super) fn documents(text: &str) -> Result<Vec<Value>, String> {
-    let mut reader = Reader {
+    let mut reader = YamlReader {
         events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
         anchors: HashMap::new(),
         values: 0,
@@ -32,14 +32,14 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, String> {
     Ok(documents)
 }
 
-struct Reader<I> {
+struct YamlReader<I> {
     events: I,
     /// The value of each anchor, and the number of values in it.
     anchors: HashMap<usize, (Value, usize)>,
     values: usize,
 }
 
-impl<'t, I> Reader<I>
+impl<'t, I> YamlReader<I>
 where
     I: Iterator<Item = Result<(Event<'t>, Span), ScanError>>,
 {
@@ -183,7 +183,7 @@ fn plain(text: &str) -> Result<Value, String> {
         b'.' => text.to_owned(),
         _ => return Ok(text.into()),
     };
-    if let Some(number) = whole(&digits) {
+    if let Some(number) = parse_integer(&digits) {
         return Ok(i64::try_from(number).map_or_else(|_| float(number as f64), Value::from));
     }
     let is_float = digits.bytes().any(|b| b.is_ascii_digit())
@@ -208,7 +208,7 @@ fn float(number: f64) -> Value {
 }
 
 /// A 64-bit integer in Go's notation, including `0x1F`, `0b11`, `0o17`, and `017` as an octal number.
-fn whole(text: &str) -> Option<i128> {
+fn parse_integer(text: &str) -> Option<i128> {
     let (sign, rest) = match text.as_bytes().first()? {
         b'-' => (-1, &text[1..]),
         b'+' => (1, &text[1..]),

@@ -7,22 +7,22 @@ use protocol::body::DataVersion;
 use protocol::{RemotingCommand, json as wire, request_code};
 use serde_json::json;
 
-use super::java::{self, Layout, Listing};
-use super::{BROKER, Call, Command, Opt, needed, value};
+use super::java::{self, MqadminTable, TableLayout};
+use super::{BROKER, CommandContext, MqadminCommand, OptionSpec, required, value};
 
 /// Each broker has files of its own, so slaves get the change, too.
-const CLUSTER: Opt = value('c', "clusterName", "Every broker of this cluster");
-const ACCOUNT: Opt = needed('a', "accessKey", "Name of the account");
+const CLUSTER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const ACCOUNT: OptionSpec = required('a', "accessKey", "Name of the account");
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "updateAclConfig",
         "Creates an account, or changes it",
         &[
             BROKER,
             CLUSTER,
             ACCOUNT,
-            needed('s', "secretKey", "Its secret"),
+            required('s', "secretKey", "Its secret"),
             value(
                 'w',
                 "whiteRemoteAddress",
@@ -45,20 +45,20 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "deleteAclConfig",
         "Deletes an account",
         &[BROKER, CLUSTER, ACCOUNT],
         |call| Box::pin(delete(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "updateGlobalWhiteAddr",
         "Sets the addresses that need no account",
         &[
             BROKER,
             CLUSTER,
-            needed('g', "globalWhiteRemoteAddresses", "10.10.103.*,192.168.0.*"),
+            required('g', "globalWhiteRemoteAddresses", "10.10.103.*,192.168.0.*"),
             value(
                 'p',
                 "aclFileFullPath",
@@ -68,7 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update_white_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::shows(
+    MqadminCommand::query(
         "clusterAclConfigVersion",
         "The versions of the files with accounts",
         &[BROKER, CLUSTER],
@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[Command] = &[
     .one_of(&["brokerAddr", "clusterName"]),
 ];
 
-const VERSIONS: Layout = Layout {
+const VERSIONS: TableLayout = TableLayout {
     heading: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     row: "%-16s  %-22s  %-22s  %-20s  %-22s  %-22s",
     columns: &[
@@ -91,11 +91,11 @@ const VERSIONS: Layout = Layout {
 };
 
 /// The broker of the option, or all brokers of the cluster.
-pub(super) async fn brokers(call: &Call) -> Result<Vec<String>> {
+pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![address.to_owned()]);
     }
-    let cluster = call.need("clusterName");
+    let cluster = call.require("clusterName");
     let info = call.admin.cluster_info().await?;
     let of_cluster = info
         .broker_addr_table
@@ -111,7 +111,11 @@ pub(super) async fn brokers(call: &Call) -> Result<Vec<String>> {
 }
 
 /// Sends a request to each broker, and tells each success.
-async fn each(call: &Call, request: RemotingCommand, done: &str) -> Result<()> {
+async fn for_each_broker(
+    call: &CommandContext,
+    request: RemotingCommand,
+    done: &str,
+) -> Result<()> {
     for address in brokers(call).await? {
         call.admin.call(&address, request.clone()).await?;
         say!("{done} to {address} success.");
@@ -119,16 +123,16 @@ async fn each(call: &Call, request: RemotingCommand, done: &str) -> Result<()> {
     Ok(())
 }
 
-async fn update(call: Call) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let list = |name: &str| {
         let list = call.get(name).map(|text| text.split(',').map(str::trim));
         list.map(Iterator::collect::<Vec<_>>)
     };
     let account = json!({
-        "accessKey": call.need("accessKey"),
-        "secretKey": call.need("secretKey"),
+        "accessKey": call.require("accessKey"),
+        "secretKey": call.require("secretKey"),
         "whiteRemoteAddress": call.get("whiteRemoteAddress"),
-        "admin": call.truth("admin").unwrap_or(false),
+        "admin": call.parse_bool("admin").unwrap_or(false),
         "defaultTopicPerm": call.get("defaultTopicPerm"),
         "defaultGroupPerm": call.get("defaultGroupPerm"),
         "topicPerms": list("topicPerms"),
@@ -136,30 +140,33 @@ async fn update(call: Call) -> Result<()> {
     });
     let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     let request = request.with_body(account.to_string());
-    each(&call, request, "create or update plain access config").await
+    for_each_broker(&call, request, "create or update plain access config").await
 }
 
-async fn delete(call: Call) -> Result<()> {
-    let key = call.need("accessKey");
+async fn delete(call: CommandContext) -> Result<()> {
+    let key = call.require("accessKey");
     let request = RemotingCommand::request(request_code::DELETE_ACL_CONFIG);
     let request = request.with_ext("accessKey", key);
-    each(&call, request, "delete plain access config account").await?;
+    for_each_broker(&call, request, "delete plain access config account").await?;
     say!("account's accesskey is:{key}");
     Ok(())
 }
 
-async fn update_white_list(call: Call) -> Result<()> {
+async fn update_white_list(call: CommandContext) -> Result<()> {
     let request = RemotingCommand::request(request_code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG)
-        .with_ext("globalWhiteAddrs", call.need("globalWhiteRemoteAddresses"));
+        .with_ext(
+            "globalWhiteAddrs",
+            call.require("globalWhiteRemoteAddresses"),
+        );
     let request = match call.get("aclFileFullPath") {
         Some(path) => request.with_ext("aclFileFullPath", path),
         None => request,
     };
-    each(&call, request, "update global white remote addresses").await
+    for_each_broker(&call, request, "update global white remote addresses").await
 }
 
-async fn versions(call: Call) -> Result<()> {
-    let mut listing = Listing::new(&VERSIONS);
+async fn versions(call: CommandContext) -> Result<()> {
+    let mut listing = MqadminTable::new(&VERSIONS);
     for address in brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_ACL_INFO);
         let answer = call.admin.call(&address, request).await?;

@@ -3,26 +3,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::behind;
+use admin::consumer_lag;
 use anyhow::{Result, bail};
 use protocol::body::HARuntimeInfo;
 use protocol::{RemotingCommand, request_code};
 use serde_json::{Value, json};
 
-use super::java::{self, Layout, Listing};
-use super::topic::{groups_of, is_for_retries};
-use super::{BROKER, CLUSTER, Call, Command, flag, needed, repeat, value};
+use super::java::{self, MqadminTable, TableLayout};
+use super::topic::{groups_of, is_retry_or_dlq};
+use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, flag, repeat, required, value};
 use crate::admin::consumer::stats;
 use crate::admin::{MASTER_ID, masters_of, route};
 
-const ANY_CLUSTER: super::Opt = value(
+const ANY_CLUSTER: super::OptionSpec = value(
     'c',
     "cluster",
     "Every master of this cluster (default: of all)",
 );
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::shows(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
         "brokerStatus",
         "What a broker counts and measures",
         &[
@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(status(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::shows(
+    MqadminCommand::query(
         "getBrokerConfig",
         "The configuration that a broker runs with",
         &[
@@ -42,42 +42,42 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(config(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "updateBrokerConfig",
         "Changes a key of a broker while it runs",
         &[
             BROKER,
             CLUSTER,
             value('a', "updateAllBroker", "With -c: slaves, too"),
-            needed('k', "key", "Key"),
-            needed('v', "value", "Its value"),
+            required('k', "key", "Key"),
+            required('v', "value", "Its value"),
         ],
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "cleanExpiredCQ",
         "Deletes queue files whose messages are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, Work::ConsumeQueues)),
+        |call| Box::pin(clean(call, CleanupTarget::ConsumeQueues)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "cleanUnusedTopic",
         "Deletes queue files of topics that are gone",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, Work::Topics)),
+        |call| Box::pin(clean(call, CleanupTarget::Topics)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "deleteExpiredCommitLog",
         "Deletes log files that are older than they have to be, now",
         &[BROKER, ANY_CLUSTER],
-        |call| Box::pin(clean(call, Work::CommitLog)),
+        |call| Box::pin(clean(call, CleanupTarget::CommitLog)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "brokerConsumeStats",
         "How far every consumer group of a broker has come",
         &[
-            needed('b', "brokerAddr", "Broker address, host:port"),
+            required('b', "brokerAddr", "Broker address, host:port"),
             value(
                 't',
                 "timeoutMillis",
@@ -88,7 +88,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(consume_stats(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "statsAll",
         "Messages in and out of every topic",
         &[
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(stats_all(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "haStatus",
         "How far the slaves of a master are",
         &[
@@ -108,39 +108,39 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(replication(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::shows(
+    MqadminCommand::query(
         "getColdDataFlowCtrInfo",
         "How much each group reads from the old part of the log, and how much it may",
         &[BROKER, CLUSTER],
         |call| Box::pin(cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "updateColdDataFlowCtrGroupConfig",
         "Sets how much a group may read from the old part of the log",
         &[
             BROKER,
             CLUSTER,
-            needed('g', "consumerGroup", "Group"),
-            needed('v', "threshold", "Bytes in 5 s"),
+            required('g', "consumerGroup", "Group"),
+            required('v', "threshold", "Bytes in 5 s"),
         ],
         |call| Box::pin(set_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "removeColdDataFlowCtrGroupConfig",
         "Gives a group the common limit again",
-        &[BROKER, CLUSTER, needed('g', "consumerGroup", "Group")],
-        |call| Box::pin(forget_cold_reads(call)),
+        &[BROKER, CLUSTER, required('g', "consumerGroup", "Group")],
+        |call| Box::pin(remove_cold_reads(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "setCommitLogReadAheadMode",
         "Whether the system reads ahead in log files",
         &[
             BROKER,
             CLUSTER,
-            needed('m', "commitLogReadAheadMode", "0: it does; 1: it does not"),
+            required('m', "commitLogReadAheadMode", "0: it does; 1: it does not"),
         ],
         |call| Box::pin(set_read_ahead(call)),
     )
@@ -148,7 +148,10 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// The brokers of a cluster: the address of each master with the addresses of its slaves.
-async fn groups(call: &Call, cluster: &str) -> Result<Vec<(Option<String>, Vec<String>)>> {
+async fn groups(
+    call: &CommandContext,
+    cluster: &str,
+) -> Result<Vec<(Option<String>, Vec<String>)>> {
     // This is an error if the cluster does not exist.
     masters_of(&call.admin, Some(cluster)).await?;
     let info = call.admin.cluster_info().await?;
@@ -164,7 +167,7 @@ async fn groups(call: &Call, cluster: &str) -> Result<Vec<(Option<String>, Vec<S
         .collect())
 }
 
-async fn status(call: Call) -> Result<()> {
+async fn status(call: CommandContext) -> Result<()> {
     let mut all = BTreeMap::new();
     if let Some(address) = call.get("brokerAddr") {
         all.insert(
@@ -172,7 +175,7 @@ async fn status(call: Call) -> Result<()> {
             call.admin.broker_runtime_info(address).await?,
         );
     } else {
-        for (master, slaves) in groups(&call, call.need("clusterName")).await? {
+        for (master, slaves) in groups(&call, call.require("clusterName")).await? {
             for address in master.into_iter().chain(slaves) {
                 let figures = call.admin.broker_runtime_info(&address).await?;
                 all.insert(address, figures);
@@ -192,12 +195,12 @@ async fn status(call: Call) -> Result<()> {
 }
 
 /// The brokers that a command names, each with the title that Apache's tool gives it.
-async fn titled(call: &Call) -> Result<Vec<(String, String)>> {
+async fn titled_brokers(call: &CommandContext) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     if let Some(address) = call.get("brokerAddr") {
         all.push((address.to_owned(), address.to_owned()));
     } else {
-        for (master, slaves) in groups(call, call.need("clusterName")).await? {
+        for (master, slaves) in groups(call, call.require("clusterName")).await? {
             let of = master.as_deref().unwrap_or("NO_MASTER");
             let titles = slaves
                 .iter()
@@ -213,9 +216,9 @@ async fn titled(call: &Call) -> Result<Vec<(String, String)>> {
     Ok(all)
 }
 
-async fn config(call: Call) -> Result<()> {
+async fn config(call: CommandContext) -> Result<()> {
     let mut found = Vec::new();
-    for (title, address) in titled(&call).await? {
+    for (title, address) in titled_brokers(&call).await? {
         let values = call.admin.broker_config(&address).await?.values;
         found.push((title, address, values));
     }
@@ -234,8 +237,11 @@ async fn config(call: Call) -> Result<()> {
     })
 }
 
-async fn update(call: Call) -> Result<()> {
-    let changes = BTreeMap::from([(call.need("key").to_owned(), call.need("value").to_owned())]);
+async fn update(call: CommandContext) -> Result<()> {
+    let changes = BTreeMap::from([(
+        call.require("key").to_owned(),
+        call.require("value").to_owned(),
+    )]);
     let addresses = match call.get("updateAllBroker").and(call.get("clusterName")) {
         Some(cluster) => groups(&call, cluster)
             .await?
@@ -256,9 +262,9 @@ async fn update(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn cold_reads(call: Call) -> Result<()> {
+async fn cold_reads(call: CommandContext) -> Result<()> {
     let mut found = Vec::new();
-    for (title, address) in titled(&call).await? {
+    for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
         let answer = call.admin.call(&address, request).await?;
         let mut info: Value = serde_json::from_slice(&answer.body)?;
@@ -290,9 +296,9 @@ async fn cold_reads(call: Call) -> Result<()> {
     })
 }
 
-async fn set_cold_reads(call: Call) -> Result<()> {
+async fn set_cold_reads(call: CommandContext) -> Result<()> {
     let threshold: i64 = call.number("threshold")?.unwrap_or(0);
-    let group = call.need("consumerGroup");
+    let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
         let body = format!("{group}={threshold}\n");
         let request = RemotingCommand::request(request_code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG);
@@ -302,8 +308,8 @@ async fn set_cold_reads(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn forget_cold_reads(call: Call) -> Result<()> {
-    let group = call.need("consumerGroup");
+async fn remove_cold_reads(call: CommandContext) -> Result<()> {
+    let group = call.require("consumerGroup");
     for address in call.masters("brokerAddr", "clusterName").await? {
         let request = RemotingCommand::request(request_code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG);
         let request = request.with_body(group.to_owned());
@@ -313,12 +319,12 @@ async fn forget_cold_reads(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn set_read_ahead(call: Call) -> Result<()> {
-    let mode = call.need("commitLogReadAheadMode");
+async fn set_read_ahead(call: CommandContext) -> Result<()> {
+    let mode = call.require("commitLogReadAheadMode");
     if !matches!(mode, "0" | "1") {
         bail!("--commitLogReadAheadMode {mode}: expected 0 (read ahead) or 1 (do not)");
     }
-    for (title, address) in titled(&call).await? {
+    for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::SET_COMMITLOG_READ_MODE)
             .with_ext("READ_AHEAD_MODE", mode);
         let answer = call.admin.call(&address, request).await?;
@@ -332,13 +338,13 @@ async fn set_read_ahead(call: Call) -> Result<()> {
 }
 
 #[derive(Clone, Copy)]
-enum Work {
+enum CleanupTarget {
     ConsumeQueues,
     Topics,
     CommitLog,
 }
 
-async fn clean(call: Call, work: Work) -> Result<()> {
+async fn clean(call: CommandContext, work: CleanupTarget) -> Result<()> {
     let addresses = match call.get("brokerAddr") {
         Some(address) => vec![address.to_owned()],
         None => masters_of(&call.admin, call.get("cluster"))
@@ -348,16 +354,18 @@ async fn clean(call: Call, work: Work) -> Result<()> {
     };
     for address in addresses {
         match work {
-            Work::ConsumeQueues => call.admin.clean_expired_consume_queue(&address).await?,
-            Work::Topics => call.admin.clean_unused_topic(&address).await?,
-            Work::CommitLog => call.admin.delete_expired_commit_log(&address).await?,
+            CleanupTarget::ConsumeQueues => {
+                call.admin.clean_expired_consume_queue(&address).await?
+            }
+            CleanupTarget::Topics => call.admin.clean_unused_topic(&address).await?,
+            CleanupTarget::CommitLog => call.admin.delete_expired_commit_log(&address).await?,
         }
     }
     say!("success");
     Ok(())
 }
 
-const PROGRESS: Layout = Layout {
+const PROGRESS: TableLayout = TableLayout {
     heading: "%-64s  %-64s  %-32s  %-4s  %-20s  %-20s  %-20s  %s",
     row: "%-64.64s  %-64s  %-32.32s  %-4d  %-20d  %-20d  %-20d  %s",
     columns: &[
@@ -372,15 +380,15 @@ const PROGRESS: Layout = Layout {
     ],
 };
 
-async fn consume_stats(call: Call) -> Result<()> {
+async fn consume_stats(call: CommandContext) -> Result<()> {
     let level: i64 = call.number("level")?.unwrap_or(0);
     let patience = Duration::from_millis(call.number("timeoutMillis")?.unwrap_or(50_000));
     let admin = call.admin.clone().with_timeout(patience);
-    let ordered = call.truth("order").unwrap_or(false);
+    let ordered = call.parse_bool("order").unwrap_or(false);
     let found = admin
-        .broker_consume_stats(call.need("brokerAddr"), ordered)
+        .broker_consume_stats(call.require("brokerAddr"), ordered)
         .await?;
-    let mut listing = Listing::new(&PROGRESS);
+    let mut listing = MqadminTable::new(&PROGRESS);
     for (group, stats) in found.consume_stats_list.iter().flatten() {
         for (queue, offsets) in stats.iter().flat_map(|stats| stats.offset_table.iter()) {
             let diff = offsets.broker_offset - offsets.consumer_offset;
@@ -406,7 +414,7 @@ async fn consume_stats(call: Call) -> Result<()> {
     })
 }
 
-const RATES: Layout = Layout {
+const RATES: TableLayout = TableLayout {
     heading: "%-64s  %-64s %12s %11s %11s %14s %14s",
     row: "%-64.64s  %-64.64s %12s %11.2f %11.2f %14s %14s",
     columns: &[
@@ -421,7 +429,7 @@ const RATES: Layout = Layout {
 };
 
 /// The messages per second, and the messages of the last day, from all masters.
-async fn rate(call: &Call, masters: &[String], name: &str, key: &str) -> (f64, i64) {
+async fn rate(call: &CommandContext, masters: &[String], name: &str, key: &str) -> (f64, i64) {
     let (mut tps, mut day) = (0.0, 0);
     for address in masters {
         // A broker that had no such message refuses the request.
@@ -435,8 +443,8 @@ async fn rate(call: &Call, masters: &[String], name: &str, key: &str) -> (f64, i
     (tps, day)
 }
 
-async fn stats_all(call: Call) -> Result<()> {
-    let mut listing = Listing::new(&RATES);
+async fn stats_all(call: CommandContext) -> Result<()> {
+    let mut listing = MqadminTable::new(&RATES);
     let (only, active) = (call.get("topic"), call.has("activeTopic"));
     let topics = call.admin.topic_list().await?.topic_list;
     if let Some(name) = only
@@ -446,7 +454,7 @@ async fn stats_all(call: Call) -> Result<()> {
     }
     for topic in topics
         .iter()
-        .filter(|t| !is_for_retries(t) && only.is_none_or(|only| only == *t))
+        .filter(|t| !is_retry_or_dlq(t) && only.is_none_or(|only| only == *t))
     {
         let Some(route) = call.admin.topic_route(topic).await? else {
             continue;
@@ -480,7 +488,7 @@ async fn stats_all(call: Call) -> Result<()> {
             if active && in_day <= 0 && out_day <= 0 {
                 continue;
             }
-            let left = behind(
+            let left = consumer_lag(
                 &stats(&call.admin, &group, Some(topic))
                     .await?
                     .unwrap_or_default(),
@@ -499,7 +507,7 @@ async fn stats_all(call: Call) -> Result<()> {
     call.show(&listing)
 }
 
-const SLAVES: Layout = Layout {
+const SLAVES: TableLayout = TableLayout {
     heading: "%-32s  %-16s %16s %16s %16s %16s",
     row: "%-32s  %-16d %16d %16.2f %16s %16d",
     columns: &[
@@ -520,7 +528,7 @@ fn show_master(address: &str, found: &HARuntimeInfo) {
     );
     say!("#SlaveNum\t{}", found.ha_connection_info.len());
     say!("#InSyncSlaveNum\t{}", found.in_sync_slave_nums);
-    let mut listing = Listing::new(&SLAVES);
+    let mut listing = MqadminTable::new(&SLAVES);
     for slave in &found.ha_connection_info {
         listing.row([
             json!(slave.addr),
@@ -550,7 +558,7 @@ fn show_slave(found: &HARuntimeInfo) {
     say!("#MasterFlushOffset\t{}", slave.master_flush_offset);
 }
 
-async fn replication(call: Call) -> Result<()> {
+async fn replication(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let mut all = BTreeMap::new();
         for address in call.masters("brokerAddr", "clusterName").await? {
@@ -575,7 +583,7 @@ async fn replication(call: Call) -> Result<()> {
 }
 
 /// The address of a master that has the topic.
-pub(super) async fn master_of(call: &Call, topic: &str) -> Result<String> {
+pub(super) async fn master_of(call: &CommandContext, topic: &str) -> Result<String> {
     let route = route(&call.admin, topic).await?;
     let masters = route
         .broker_datas

@@ -8,12 +8,12 @@ use futures::future::join_all;
 use protocol::body::ClusterInfo;
 use serde_json::json;
 
-use super::java::{self, Layout, Listing};
-use super::produce::{Producer, filled};
-use super::{Call, Command, flag, repeat, value};
+use super::java::{self, MqadminTable, TableLayout};
+use super::produce::{MqadminProducer, filled};
+use super::{CommandContext, MqadminCommand, flag, repeat, value};
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::shows(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
         "clusterList",
         "Every cluster, broker and address, with its load",
         &[
@@ -23,7 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(list(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "clusterRT",
         "Sends messages to every broker, again and again, and shows how long that takes",
         &[
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
 ];
 
-const LOAD: Layout = Layout {
+const LOAD: TableLayout = TableLayout {
     heading: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %-11s  %-12s  %-8s  %-10s",
     row: "%-22s  %-22s  %-4s  %-22s %-16s  %16s  %30s  %-22s  %11s  %-12s  %-8s  %10s",
     columns: &[
@@ -61,7 +61,7 @@ const LOAD: Layout = Layout {
     ],
 };
 
-const TOTALS: Layout = Layout {
+const TOTALS: TableLayout = TableLayout {
     heading: "%-16s  %-32s %14s %14s %14s %14s",
     row: "%-16s  %-32s %14d %14d %14d %14d",
     columns: &[
@@ -75,9 +75,9 @@ const TOTALS: Layout = Layout {
 };
 
 /// The answer of a broker to request 28.
-struct Figures(BTreeMap<String, String>);
+struct BrokerRuntimeStats(BTreeMap<String, String>);
 
-impl Figures {
+impl BrokerRuntimeStats {
     fn text(&self, key: &str, otherwise: &str) -> String {
         self.0.get(key).cloned().unwrap_or(otherwise.to_owned())
     }
@@ -160,7 +160,7 @@ fn members(info: &ClusterInfo, only: Option<&str>) -> Result<Vec<(String, String
     Ok(members)
 }
 
-async fn list(call: Call) -> Result<()> {
+async fn list(call: CommandContext) -> Result<()> {
     repeat(call.number("interval")?, async || {
         let info = call.admin.cluster_info().await?;
         let members = members(&info, call.get("clusterName"))?;
@@ -170,10 +170,10 @@ async fn list(call: Call) -> Result<()> {
         let answers = join_all(asked).await;
         let nobody_answered = !answers.is_empty() && answers.iter().all(Result::is_err);
         let more = call.has("moreStats");
-        let mut listing = Listing::new(if more { &TOTALS } else { &LOAD });
+        let mut listing = MqadminTable::new(if more { &TOTALS } else { &LOAD });
         let now = java::parse_time("now")?;
         for ((cluster, name, id, address), answer) in members.into_iter().zip(answers) {
-            let figures = Figures(answer.unwrap_or_else(|error| {
+            let figures = BrokerRuntimeStats(answer.unwrap_or_else(|error| {
                 eprintln!("mqadmin: {error}");
                 BTreeMap::new()
             }));
@@ -214,10 +214,10 @@ async fn list(call: Call) -> Result<()> {
     .await
 }
 
-async fn round_trips(call: Call) -> Result<()> {
+async fn round_trips(call: CommandContext) -> Result<()> {
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let size = call.number("size")?.unwrap_or(128);
-    let log = call.truth("print").unwrap_or(false);
+    let log = call.parse_bool("print").unwrap_or(false);
     let room = call.get("machine").unwrap_or("noname");
     if !log {
         let titles = [
@@ -233,7 +233,7 @@ async fn round_trips(call: Call) -> Result<()> {
         );
     }
     let every = call.number("interval")?.unwrap_or(10);
-    let mut producer = Producer::new(call.admin.clone(), "rocketctl_clusterRT");
+    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_clusterRT");
     repeat(Some(every), async || {
         let info = call.admin.cluster_info().await?;
         let mut members = members(&info, call.get("cluster"))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::behind;
+use admin::consumer_lag;
 use anyhow::{Context, Result, bail};
 use protocol::LanguageCode;
 use protocol::body::{
@@ -13,17 +13,20 @@ use protocol::body::{
 use protocol::version_name;
 use serde_json::{Value, json};
 
-use super::java::{self, Layout, Listing};
+use super::java::{self, MqadminTable, TableLayout};
 use super::topic::{delete_everywhere, read_list};
-use super::{BROKER, CLUSTER, Call, Command, ROUTE_OF, Takes, flag, needed, opt, repeat, value};
+use super::{
+    BROKER, CLUSTER, CommandContext, MqadminCommand, OptionKind, ROUTE_OF, flag, opt, repeat,
+    required, value,
+};
 use crate::admin::consumer::stats;
-use crate::admin::{reachable, route};
+use crate::admin::{route, select_broker_addr};
 
-const GROUP: super::Opt = needed('g', "consumerGroup", "Consumer group");
-const GROUP_NAME: super::Opt = needed('g', "groupName", "Consumer group");
+const GROUP: super::OptionSpec = required('g', "consumerGroup", "Consumer group");
+const GROUP_NAME: super::OptionSpec = required('g', "groupName", "Consumer group");
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "updateSubGroup",
         "Creates a consumer group, or changes it",
         &[
@@ -59,20 +62,20 @@ pub(super) const COMMANDS: &[Command] = &[
             opt(
                 None,
                 "attributes",
-                Takes::Value,
+                OptionKind::Value,
                 "Changes of attributes, +a=b,-c",
             ),
         ],
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "updateSubGroupList",
         "Creates or changes the consumer groups of a file",
         &[
             BROKER,
             CLUSTER,
-            needed(
+            required(
                 'f',
                 "filename",
                 "A JSON array of objects with groupName, retryMaxTimes …",
@@ -81,15 +84,15 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "setConsumeMode",
         "Whether a group pulls or pops a topic, for 5.x clients that let the broker assign queues",
         &[
             BROKER,
             CLUSTER,
-            needed('t', "topicName", "Topic name"),
+            required('t', "topicName", "Topic name"),
             GROUP_NAME,
-            needed('m', "mode", "PULL or POP"),
+            required('m', "mode", "PULL or POP"),
             value(
                 'q',
                 "popShareQueueNum",
@@ -99,7 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(set_mode(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "deleteSubGroup",
         "Deletes a consumer group",
         &[
@@ -111,13 +114,13 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(delete(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::shows(
+    MqadminCommand::query(
         "getConsumerConfig",
         "The settings of a consumer group on each broker",
         &[GROUP_NAME],
         |call| Box::pin(config(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "consumerProgress",
         "How far a consumer group has come, queue by queue; without -g, all groups",
         &[
@@ -132,7 +135,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(progress(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "consumerStatus",
         "What the members of a consumer group tell of themselves, each in a file",
         &[
@@ -143,25 +146,28 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(status(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "consumerConnection",
         "The members of a consumer group and what they subscribe to",
         &[GROUP, BROKER],
         |call| Box::pin(consumers(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "producerConnection",
         "The members of a producer group",
-        &[needed('g', "producerGroup", "Producer group"), super::TOPIC],
+        &[
+            required('g', "producerGroup", "Producer group"),
+            super::TOPIC,
+        ],
         |call| Box::pin(producers(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "producer",
         "Every producer of a broker",
-        &[needed('b', "broker", "Broker address, host:port")],
+        &[required('b', "broker", "Broker address, host:port")],
         |call| Box::pin(all_producers(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "startMonitoring",
         "Names the groups that are behind, again and again",
         &[],
@@ -170,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// The fields of a group in the order of upstream's `SubscriptionGroupConfig`.
-fn members(group: &SubscriptionGroupConfig) -> [(&'static str, Value); 15] {
+fn group_fields(group: &SubscriptionGroupConfig) -> [(&'static str, Value); 15] {
     let attributes = java::map(&group.attributes);
     [
         ("groupName", json!(group.group_name)),
@@ -225,15 +231,15 @@ fn retry_policy(policy: &Value) -> String {
     )
 }
 
-async fn update(call: Call) -> Result<()> {
-    let defaults = SubscriptionGroupConfig::new(call.need("groupName"));
+async fn update(call: CommandContext) -> Result<()> {
+    let defaults = SubscriptionGroupConfig::new(call.require("groupName"));
     let mut group = SubscriptionGroupConfig {
-        consume_broadcast_enable: call.truth("consumeBroadcastEnable").unwrap_or(false),
-        consume_from_min_enable: call.truth("consumeFromMinEnable").unwrap_or(false),
+        consume_broadcast_enable: call.parse_bool("consumeBroadcastEnable").unwrap_or(false),
+        consume_from_min_enable: call.parse_bool("consumeFromMinEnable").unwrap_or(false),
         consume_enable: call
-            .truth("consumeEnable")
+            .parse_bool("consumeEnable")
             .unwrap_or(defaults.consume_enable),
-        consume_message_orderly: call.truth("consumeMessageOrderly").unwrap_or(false),
+        consume_message_orderly: call.parse_bool("consumeMessageOrderly").unwrap_or(false),
         retry_queue_nums: call
             .number("retryQueueNums")?
             .unwrap_or(defaults.retry_queue_nums),
@@ -244,7 +250,9 @@ async fn update(call: Call) -> Result<()> {
         which_broker_when_consume_slowly: call
             .number("whichBrokerWhenConsumeSlowly")?
             .unwrap_or(defaults.which_broker_when_consume_slowly),
-        notify_consumer_ids_changed_enable: call.truth("notifyConsumerIdsChanged").unwrap_or(true),
+        notify_consumer_ids_changed_enable: call
+            .parse_bool("notifyConsumerIdsChanged")
+            .unwrap_or(true),
         ..defaults
     };
     if let Some(policy) = call.get("groupRetryPolicy") {
@@ -267,16 +275,16 @@ async fn update(call: Call) -> Result<()> {
     }
     say!(
         "SubscriptionGroupConfig{}",
-        java::map(members(&group).map(|(name, value)| (name, java::format("%s", &[value]))))
+        java::map(group_fields(&group).map(|(name, value)| (name, java::format("%s", &[value]))))
     );
     Ok(())
 }
 
-async fn set_mode(call: Call) -> Result<()> {
+async fn set_mode(call: CommandContext) -> Result<()> {
     let mode = SetMessageRequestModeRequestBody {
-        topic: call.need("topicName").to_owned(),
-        consumer_group: call.need("groupName").to_owned(),
-        mode: call.need("mode").to_owned(),
+        topic: call.require("topicName").to_owned(),
+        consumer_group: call.require("groupName").to_owned(),
+        mode: call.require("mode").to_owned(),
         pop_share_queue_num: call.number("popShareQueueNum")?.unwrap_or(0),
     };
     for address in call.masters("brokerAddr", "clusterName").await? {
@@ -293,9 +301,9 @@ async fn set_mode(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn update_list(call: Call) -> Result<()> {
+async fn update_list(call: CommandContext) -> Result<()> {
     let groups = SubscriptionGroupList {
-        group_config_list: read_list(call.need("filename"))?,
+        group_config_list: read_list(call.require("filename"))?,
     };
     for address in call.masters("brokerAddr", "clusterName").await? {
         call.admin
@@ -306,9 +314,9 @@ async fn update_list(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn delete(call: Call) -> Result<()> {
-    let group = call.need("groupName");
-    let offsets = call.truth("removeOffset").unwrap_or(false);
+async fn delete(call: CommandContext) -> Result<()> {
+    let group = call.require("groupName");
+    let offsets = call.parse_bool("removeOffset").unwrap_or(false);
     for address in call.masters("brokerAddr", "clusterName").await? {
         call.admin
             .delete_subscription_group(&address, group, offsets)
@@ -331,8 +339,8 @@ async fn delete(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn config(call: Call) -> Result<()> {
-    let group = call.need("groupName");
+async fn config(call: CommandContext) -> Result<()> {
+    let group = call.require("groupName");
     let info = call.admin.cluster_info().await?;
     let mut found = BTreeMap::new();
     for (name, broker) in &info.broker_addr_table {
@@ -356,7 +364,7 @@ async fn config(call: Call) -> Result<()> {
         for ((cluster, broker), config) in &found {
             let line = "=".repeat(29);
             say!("{line}{cluster}:{broker}{line}");
-            for (name, value) in members(config) {
+            for (name, value) in group_fields(config) {
                 let value = if value.is_null() { json!("") } else { value };
                 say!("{}", java::format("%-40s=  %s", &[json!(name), value]));
             }
@@ -364,7 +372,7 @@ async fn config(call: Call) -> Result<()> {
     })
 }
 
-const QUEUES: Layout = Layout {
+const QUEUES: TableLayout = TableLayout {
     heading: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s%s",
     row: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20d %-20d %s",
     columns: &[
@@ -379,7 +387,7 @@ const QUEUES: Layout = Layout {
     ],
 };
 
-const QUEUES_WITH_CLIENTS: Layout = Layout {
+const QUEUES_WITH_CLIENTS: TableLayout = TableLayout {
     heading: "%-64s  %-32s  %-4s  %-20s  %-20s  %-20s %-20s %-20s%s",
     row: "%-64.64s  %-32.32s  %-4d  %-20d  %-20d  %-20s %-20d %-20d %s",
     columns: &[
@@ -395,7 +403,7 @@ const QUEUES_WITH_CLIENTS: Layout = Layout {
     ],
 };
 
-const GROUPS: Layout = Layout {
+const GROUPS: TableLayout = TableLayout {
     heading: "%-64s  %-6s  %-24s %-5s  %-14s  %-7s  %s",
     row: "%-64.64s  %-6d  %-24s %-5s  %-14s  %-7d  %d",
     columns: &[
@@ -410,8 +418,8 @@ const GROUPS: Layout = Layout {
 };
 
 /// The offsets of a group. This is an error if no broker knows the group.
-pub(super) async fn consumed(
-    call: &Call,
+pub(super) async fn consume_stats(
+    call: &CommandContext,
     group: &str,
     topic: Option<&str>,
 ) -> Result<ConsumeStats> {
@@ -428,18 +436,18 @@ pub(super) async fn consumed(
     Ok(found)
 }
 
-async fn progress(call: Call) -> Result<()> {
+async fn progress(call: CommandContext) -> Result<()> {
     let Some(group) = call.get("groupName") else {
         return groups(call).await;
     };
-    let stats = consumed(&call, group, call.get("topicName")).await?;
-    let with_clients = call.truth("showClientIP") == Some(true);
+    let stats = consume_stats(&call, group, call.get("topicName")).await?;
+    let with_clients = call.parse_bool("showClientIP") == Some(true);
     let readers = if with_clients {
-        readers(&call, group).await?
+        queue_owners(&call, group).await?
     } else {
         BTreeMap::new()
     };
-    let mut listing = Listing::new(if with_clients {
+    let mut listing = MqadminTable::new(if with_clients {
         &QUEUES_WITH_CLIENTS
     } else {
         &QUEUES
@@ -493,7 +501,10 @@ async fn progress(call: Call) -> Result<()> {
 }
 
 /// The address of the consumer of each queue.
-async fn readers(call: &Call, group: &str) -> Result<BTreeMap<MessageQueue, String>> {
+async fn queue_owners(
+    call: &CommandContext,
+    group: &str,
+) -> Result<BTreeMap<MessageQueue, String>> {
     let mut readers = BTreeMap::new();
     // A group that is offline has no consumers.
     let Ok(connection) = connection(call, group).await else {
@@ -512,8 +523,8 @@ async fn readers(call: &Call, group: &str) -> Result<BTreeMap<MessageQueue, Stri
     Ok(readers)
 }
 
-async fn groups(call: Call) -> Result<()> {
-    let mut listing = Listing::new(&GROUPS);
+async fn groups(call: CommandContext) -> Result<()> {
+    let mut listing = MqadminTable::new(&GROUPS);
     for topic in call.admin.topic_list().await?.topic_list {
         let Some(group) = topic.strip_prefix("%RETRY%") else {
             continue;
@@ -547,7 +558,7 @@ async fn groups(call: Call) -> Result<()> {
             json!(kind),
             json!(model),
             json!(stats.consume_tps as i64),
-            json!(behind(&stats)),
+            json!(consumer_lag(&stats)),
         ]);
     }
     call.show(&listing)
@@ -555,7 +566,7 @@ async fn groups(call: Call) -> Result<()> {
 
 /// The connected consumers of a group. One broker is enough, because every consumer is connected to all brokers that
 /// have the group's retry topic.
-pub(super) async fn connection(call: &Call, group: &str) -> Result<ConsumerConnection> {
+pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<ConsumerConnection> {
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
@@ -566,7 +577,9 @@ pub(super) async fn connection(call: &Call, group: &str) -> Result<ConsumerConne
                 .broker_datas
                 .iter()
                 .map(|broker| &broker.broker_name);
-            names.filter_map(|name| reachable(&retries, name)).collect()
+            names
+                .filter_map(|name| select_broker_addr(&retries, name))
+                .collect()
         }
     };
     for address in brokers {
@@ -581,7 +594,7 @@ pub(super) async fn connection(call: &Call, group: &str) -> Result<ConsumerConne
 
 /// The report of a consumer about itself. Any broker that the consumer is connected to can forward the request.
 pub(super) async fn running_info(
-    call: &Call,
+    call: &CommandContext,
     group: &str,
     client: &str,
     jstack: bool,
@@ -589,7 +602,7 @@ pub(super) async fn running_info(
     let retries = route(&call.admin, &format!("%RETRY%{group}")).await?;
     let mut failure = None;
     for broker in &retries.broker_datas {
-        let Some(address) = reachable(&retries, &broker.broker_name) else {
+        let Some(address) = select_broker_addr(&retries, &broker.broker_name) else {
             continue;
         };
         match call
@@ -640,7 +653,7 @@ fn report(info: &ConsumerRunningInfo) -> String {
         heading(64, "#ProcessQueueInfo")
     );
     for (key, s) in info.mq_table.iter() {
-        let at = |ms| local_digits(ms);
+        let at = |ms| compact_local_time(ms);
         let state = format!(
             "ProcessQueueInfo [commitOffset={}, cachedMsgMinOffset={}, cachedMsgMaxOffset={}, cachedMsgCount={}, cachedMsgSizeInMiB={}, transactionMsgMinOffset={}, transactionMsgMaxOffset={}, transactionMsgCount={}, locked={}, tryUnlockTimes={}, lastLockTimestamp={}, droped={}, lastPullTimestamp={}, lastConsumeTimestamp={}]",
             s.commit_offset,
@@ -710,7 +723,7 @@ fn report(info: &ConsumerRunningInfo) -> String {
 }
 
 /// Upstream's `UtilAll.timeMillisToHumanString`: the time without separators.
-fn local_digits(ms: i64) -> String {
+fn compact_local_time(ms: i64) -> String {
     java::time(ms)
         .chars()
         .filter(char::is_ascii_digit)
@@ -722,7 +735,7 @@ fn property<'a>(info: &'a ConsumerRunningInfo, name: &str) -> &'a str {
 }
 
 /// The queues that a consumer cannot continue with, one line for each (upstream: `ConsumerRunningInfo.analyzeProcessQueue`).
-fn stuck(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
+fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
     const LONG_MS: i64 = 60_000;
     if property(info, "PROP_CONSUME_TYPE") != "CONSUME_PASSIVELY" {
         return Vec::new();
@@ -753,8 +766,8 @@ fn stuck(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
     lines.collect()
 }
 
-async fn status(call: Call) -> Result<()> {
-    let group = call.need("consumerGroup");
+async fn status(call: CommandContext) -> Result<()> {
+    let group = call.require("consumerGroup");
     let jstack = call.has("jstack");
     if let Some(client) = call.get("clientId") {
         crate::output::print(&report(&running_info(&call, group, client, jstack).await?));
@@ -817,12 +830,12 @@ async fn status(call: Call) -> Result<()> {
     say!("\n\nRebalance OK");
     infos
         .iter()
-        .flat_map(|(client, info)| stuck(client, info, now))
+        .flat_map(|(client, info)| blocked_queues(client, info, now))
         .for_each(|line| say!("{line}"));
     Ok(())
 }
 
-const CONSUMERS: Layout = Layout {
+const CONSUMERS: TableLayout = TableLayout {
     heading: "%-36s %-22s %-10s %s",
     row: "%-36s %-22s %-10s %s",
     columns: &[
@@ -846,9 +859,9 @@ fn language(language: LanguageCode) -> Value {
     json!(language)
 }
 
-async fn consumers(call: Call) -> Result<()> {
-    let found = connection(&call, call.need("consumerGroup")).await?;
-    let mut listing = Listing::new(&CONSUMERS);
+async fn consumers(call: CommandContext) -> Result<()> {
+    let found = connection(&call, call.require("consumerGroup")).await?;
+    let mut listing = MqadminTable::new(&CONSUMERS);
     found
         .connection_set
         .iter()
@@ -866,7 +879,7 @@ async fn consumers(call: Call) -> Result<()> {
     })
 }
 
-const PRODUCERS: Layout = Layout {
+const PRODUCERS: TableLayout = TableLayout {
     heading: "",
     row: "%04d  %-32s %-22s %-8s %s",
     columns: &[
@@ -878,15 +891,15 @@ const PRODUCERS: Layout = Layout {
     ],
 };
 
-async fn producers(call: Call) -> Result<()> {
-    let (group, topic) = (call.need("producerGroup"), call.need("topic"));
+async fn producers(call: CommandContext) -> Result<()> {
+    let (group, topic) = (call.require("producerGroup"), call.require("topic"));
     let route = route(&call.admin, topic).await?;
-    let mut listing = Listing::new(&PRODUCERS);
+    let mut listing = MqadminTable::new(&PRODUCERS);
     // A new producer may not be connected to every broker yet.
     for address in route
         .broker_datas
         .iter()
-        .filter_map(|b| reachable(&route, &b.broker_name))
+        .filter_map(|b| select_broker_addr(&route, &b.broker_name))
     {
         let found = match call.admin.producer_connection(&address, group).await {
             Ok(found) if !found.connection_set.is_empty() => found,
@@ -903,8 +916,8 @@ async fn producers(call: Call) -> Result<()> {
     bail!("no producer of the group {group} is connected to a broker of {topic}")
 }
 
-async fn all_producers(call: Call) -> Result<()> {
-    let found = call.admin.producers(call.need("broker")).await?;
+async fn all_producers(call: CommandContext) -> Result<()> {
+    let found = call.admin.producers(call.require("broker")).await?;
     call.output.show(&found, || {
         for (group, members) in &found.data {
             if members.is_empty() {
@@ -925,14 +938,14 @@ async fn all_producers(call: Call) -> Result<()> {
 }
 
 /// Apache's tool writes the same information to its log file.
-async fn monitor(call: Call) -> Result<()> {
-    const EVERY: Duration = Duration::from_secs(60);
-    repeat(Some(EVERY.as_secs()), async || {
+async fn monitor(call: CommandContext) -> Result<()> {
+    const INTERVAL: Duration = Duration::from_secs(60);
+    repeat(Some(INTERVAL.as_secs()), async || {
         for topic in call.admin.topic_list().await?.topic_list {
             let Some(group) = topic.strip_prefix("%RETRY%") else {
                 continue;
             };
-            let behind = behind(&stats(&call.admin, group, None).await?.unwrap_or_default());
+            let behind = consumer_lag(&stats(&call.admin, group, None).await?.unwrap_or_default());
             if behind > 0 {
                 let at = java::seconds(java::parse_time("now")?);
                 say!("{at} {group} has {behind} messages to consume");

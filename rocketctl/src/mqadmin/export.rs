@@ -8,19 +8,19 @@ use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::version_name;
 use serde_json::{Value, json};
 
-use super::topic::is_for_retries;
-use super::{Call, Command, flag, java, needed, value};
+use super::topic::is_retry_or_dlq;
+use super::{CommandContext, MqadminCommand, flag, java, required, value};
 use crate::admin::masters_of;
 
-const FOLDER: super::Opt = value(
+const EXPORT_DIR: super::OptionSpec = value(
     'f',
     "filePath",
     "Folder of the file (default: /tmp/rocketmq/export)",
 );
-const CLUSTER: super::Opt = needed('c', "clusterName", "Cluster");
+const CLUSTER: super::OptionSpec = required('c', "clusterName", "Cluster");
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "exportMetadata",
         "Writes topics and consumer groups into a JSON file",
         &[
@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
                 "brokerAddr",
                 "Those of a broker, host:port; with -t or -g",
             ),
-            FOLDER,
+            EXPORT_DIR,
             flag('t', "topic", "Only topics"),
             flag('g', "subscriptionGroup", "Only consumer groups"),
             flag('s', "specialTopic", "With retry topics and dead letters"),
@@ -42,21 +42,21 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(metadata(call)),
     )
     .one_of(&["clusterName", "brokerAddr"]),
-    Command::does(
+    MqadminCommand::action(
         "exportConfigs",
         "Writes what matters of the masters' configuration into a JSON file",
-        &[CLUSTER, FOLDER],
+        &[CLUSTER, EXPORT_DIR],
         |call| Box::pin(configs(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "exportMetrics",
         "Writes the load of the masters and their clients into a JSON file",
-        &[CLUSTER, FOLDER],
+        &[CLUSTER, EXPORT_DIR],
         |call| Box::pin(metrics(call)),
     ),
 ];
 
-fn write(call: &Call, name: &str, value: &Value) -> Result<()> {
+fn write(call: &CommandContext, name: &str, value: &Value) -> Result<()> {
     let folder = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
     let path = format!("{folder}/{name}.json");
     std::fs::create_dir_all(folder)
@@ -67,7 +67,7 @@ fn write(call: &Call, name: &str, value: &Value) -> Result<()> {
 }
 
 async fn topics(
-    call: &Call,
+    call: &CommandContext,
     address: &str,
     special: bool,
 ) -> Result<BTreeMap<String, TopicConfig>> {
@@ -76,12 +76,15 @@ async fn topics(
     found.retain(|name, _| {
         let of_brokers =
             info.cluster_addr_table.contains_key(name) || info.broker_addr_table.contains_key(name);
-        !of_brokers && !is_system_topic(name) && (special || !is_for_retries(name))
+        !of_brokers && !is_system_topic(name) && (special || !is_retry_or_dlq(name))
     });
     Ok(found)
 }
 
-async fn groups(call: &Call, address: &str) -> Result<BTreeMap<String, SubscriptionGroupConfig>> {
+async fn groups(
+    call: &CommandContext,
+    address: &str,
+) -> Result<BTreeMap<String, SubscriptionGroupConfig>> {
     let mut found = call
         .admin
         .subscription_groups(address)
@@ -91,7 +94,7 @@ async fn groups(call: &Call, address: &str) -> Result<BTreeMap<String, Subscript
     Ok(found)
 }
 
-async fn metadata(call: Call) -> Result<()> {
+async fn metadata(call: CommandContext) -> Result<()> {
     let special = call.has("specialTopic");
     let (only_topics, only_groups) = (call.has("topic"), call.has("subscriptionGroup"));
     if let Some(address) = call.get("brokerAddr") {
@@ -146,7 +149,7 @@ async fn metadata(call: Call) -> Result<()> {
     write(&call, name, &value)
 }
 
-async fn configs(call: Call) -> Result<()> {
+async fn configs(call: CommandContext) -> Result<()> {
     const KEYS: [&str; 16] = [
         "brokerClusterName",
         "brokerId",
@@ -190,7 +193,7 @@ async fn configs(call: Call) -> Result<()> {
     write(&call, "configs", &value)
 }
 
-async fn metrics(call: Call) -> Result<()> {
+async fn metrics(call: CommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
     let mut tps: BTreeMap<&str, f64> = BTreeMap::new();
     let mut days: BTreeMap<&str, i64> = BTreeMap::new();

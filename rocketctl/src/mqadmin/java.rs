@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use admin::Message;
+use admin::MessageExt;
 use anyhow::{Context, Result};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -53,21 +53,21 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
     }
 }
 
-/// The columns of a [`Listing`]: formats of the heading and of a row, and for each column its title and its name in JSON.
-pub(super) struct Layout {
+/// The columns of a [`MqadminTable`]: formats of the heading and of a row, and for each column its title and its name in JSON.
+pub(super) struct TableLayout {
     pub(super) heading: &'static str,
     pub(super) row: &'static str,
     pub(super) columns: &'static [(&'static str, &'static str)],
 }
 
 /// Rows with a heading. In JSON they are an array of objects.
-pub(super) struct Listing {
-    layout: &'static Layout,
+pub(super) struct MqadminTable {
+    layout: &'static TableLayout,
     rows: Vec<Vec<Value>>,
 }
 
-impl Listing {
-    pub(super) fn new(layout: &'static Layout) -> Self {
+impl MqadminTable {
+    pub(super) fn new(layout: &'static TableLayout) -> Self {
         Self {
             layout,
             rows: Vec::new(),
@@ -186,7 +186,7 @@ pub(super) fn topic(topic: &TopicConfig, attributes: &str) -> String {
 }
 
 /// Upstream's `MessageExt.toString`. It prints the body as numbers.
-pub(super) fn message(m: &Message, broker_name: &str, id: &str) -> String {
+pub(super) fn message(m: &MessageExt, broker_name: &str, id: &str) -> String {
     let body: Vec<String> = m
         .body
         .iter()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{Message, track_type};
+use admin::{MessageExt, track_type};
 use anyhow::{Context, Result, bail};
 use protocol::body::{ConsumeType, MessageQueue, PERM_READ, TopicRouteData};
 use protocol::header::PullMessageResponseHeader;
@@ -10,38 +10,38 @@ use protocol::message::{MessageId, property};
 use serde_json::{Value, json};
 
 use super::consumer::{connection, running_info};
-use super::java::{self, Layout, Listing};
-use super::produce::Producer;
+use super::java::{self, MqadminTable, TableLayout};
+use super::produce::MqadminProducer;
 use super::topic::groups_of;
-use super::{Call, Command, ROUTE_OF, TOPIC, broker, flag, needed, value};
+use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, broker, flag, required, value};
 use crate::admin::message::{query, value as as_json};
-use crate::admin::{reachable, route};
+use crate::admin::{route, select_broker_addr};
 use crate::message::shown_body;
 
-const BEGIN: super::Opt = value(
+const BEGIN: super::OptionSpec = value(
     'b',
     "beginTimestamp",
     "Only what was stored since, in milliseconds or as yyyy-MM-dd#HH:mm:ss:SSS",
 );
-const END: super::Opt = value(
+const END: super::OptionSpec = value(
     'e',
     "endTimestamp",
     "Only what was stored before, in the same forms",
 );
-const TAGS: super::Opt = value('s', "subExpression", "Only these tags, TagA || TagB");
-const CHARSET: super::Opt = value('c', "charsetName", "UTF-8, the only one there is");
+const TAGS: super::OptionSpec = value('s', "subExpression", "Only these tags, TagA || TagB");
+const CHARSET: super::OptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
 /// The number of messages per pull request.
 const BATCH: i32 = 32;
 /// Several messages can have the same unique id, because retries keep it.
-const MOST_OF_AN_ID: i32 = 32;
+const MAX_MESSAGES_PER_ID: i32 = 32;
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::shows(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
         "queryMsgById",
         "Messages by id, and who has consumed them",
         &[
             TOPIC,
-            needed('i', "msgId", "Ids of either kind, parted by ','"),
+            required('i', "msgId", "Ids of either kind, parted by ','"),
             value(
                 'g',
                 "consumerGroup",
@@ -59,12 +59,12 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(by_id(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "queryMsgByKey",
         "Messages by key",
         &[
             TOPIC,
-            needed('k', "msgKey", "One of its keys"),
+            required('k', "msgKey", "One of its keys"),
             BEGIN,
             END,
             value('m', "maxNum", "At most so many (default: 64)"),
@@ -72,11 +72,11 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(by_key(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "queryMsgByUniqueKey",
         "A message by the id that its producer gave it, and who has consumed it",
         &[
-            needed('i', "msgId", "Its id"),
+            required('i', "msgId", "Its id"),
             value(
                 'g',
                 "consumerGroup",
@@ -89,23 +89,23 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(by_unique_key(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "queryMsgByOffset",
         "The message at a place in a queue, and who has consumed it",
         &[
             TOPIC,
-            needed('b', "brokerName", "Broker name"),
-            needed('i', "queueId", "Queue"),
-            needed('o', "offset", "Offset"),
+            required('b', "brokerName", "Broker name"),
+            required('i', "queueId", "Queue"),
+            required('o', "offset", "Offset"),
             value('f', "bodyFormat", "UTF-8: with the body as text"),
         ],
         |call| Box::pin(by_offset(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "queryMsgTraceById",
         "What producers and consumers reported of a message",
         &[
-            needed('i', "msgId", "The id that its producer gave it"),
+            required('i', "msgId", "The id that its producer gave it"),
             value(
                 't',
                 "traceTopic",
@@ -117,7 +117,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(trace(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "printMsg",
         "Every message of a topic",
         &[
@@ -131,13 +131,13 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(print(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "printMsgByQueue",
         "Every message of a queue",
         &[
             TOPIC,
-            needed('a', "brokerName", "Broker name"),
-            needed('i', "queueId", "Queue"),
+            required('a', "brokerName", "Broker name"),
+            required('i', "queueId", "Queue"),
             CHARSET,
             TAGS,
             BEGIN,
@@ -148,7 +148,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(print_queue(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "consumeMessage",
         "Messages of a topic, from the oldest on; no group's offsets change",
         &[
@@ -163,13 +163,13 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(consume(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "queryCq",
         "Entries of a queue, as the broker keeps them",
         &[
             TOPIC,
-            needed('q', "queue", "Queue"),
-            needed('i', "index", "From this offset on"),
+            required('q', "queue", "Queue"),
+            required('i', "index", "From this offset on"),
             value('c', "count", "So many (default: 10)"),
             value(
                 'b',
@@ -186,22 +186,22 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
 ];
 
-fn unique_id(message: &Message) -> &str {
+fn unique_id(message: &MessageExt) -> &str {
     message
         .properties
         .get("UNIQ_KEY")
         .unwrap_or(&message.msg_id)
 }
 
-fn named<'a>(message: &'a Message, name: &str) -> &'a str {
+fn named<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
 
 /// The state of a message for one group, and the reason if the state is unknown (upstream: `messageTrackDetail`).
 async fn track(
-    call: &Call,
+    call: &CommandContext,
     route: &TopicRouteData,
-    message: &Message,
+    message: &MessageExt,
     group: &str,
 ) -> (&'static str, Option<String>) {
     let Ok(members) = connection(call, group).await else {
@@ -215,7 +215,7 @@ async fn track(
     if members.consume_type == ConsumeType::ConsumeActively {
         return ("PULL", None);
     }
-    let stats = match super::consumer::consumed(call, group, Some(&message.topic)).await {
+    let stats = match super::consumer::consume_stats(call, group, Some(&message.topic)).await {
         Ok(stats) => stats,
         Err(error) => return ("UNKNOWN", Some(format!("{error:#}"))),
     };
@@ -230,17 +230,17 @@ async fn track(
 }
 
 /// The optional lines when a message is printed.
-struct Details {
+struct MessageDetails {
     /// `queryMsgByUniqueKey` does not print the offset id.
     offset_id: bool,
     body: bool,
 }
 
 async fn show(
-    call: &Call,
+    call: &CommandContext,
     route: &TopicRouteData,
-    found: &[Message],
-    details: Details,
+    found: &[MessageExt],
+    details: MessageDetails,
 ) -> Result<()> {
     let mut values = Vec::new();
     for message in found {
@@ -263,8 +263,8 @@ async fn show(
     })
 }
 
-impl Details {
-    fn print(&self, m: &Message, tracks: &[Value]) {
+impl MessageDetails {
+    fn print(&self, m: &MessageExt, tracks: &[Value]) {
         let bracketed = |name| format!("[{}]", named(m, name));
         let rows = [
             ("OffsetID:", m.msg_id.clone()),
@@ -309,21 +309,21 @@ impl Details {
 }
 
 /// Writes the body to the same file as Apache's tool, because scripts may read it.
-fn body_file(message: &Message) -> Result<String> {
-    const FOLDER: &str = "/tmp/rocketmq/msgbodys";
+fn body_file(message: &MessageExt) -> Result<String> {
+    const BODY_DIR: &str = "/tmp/rocketmq/msgbodys";
     // The id comes from the network and becomes a part of the path.
     let id: String = unique_id(message)
         .chars()
         .filter(char::is_ascii_alphanumeric)
         .collect();
-    let path = format!("{FOLDER}/{id}");
-    std::fs::create_dir_all(FOLDER)
+    let path = format!("{BODY_DIR}/{id}");
+    std::fs::create_dir_all(BODY_DIR)
         .and_then(|()| std::fs::write(&path, &message.body))
         .with_context(|| format!("cannot write {path}"))?;
     Ok(path)
 }
 
-fn wants_body(call: &Call) -> Result<bool> {
+fn wants_body(call: &CommandContext) -> Result<bool> {
     utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
 }
@@ -340,18 +340,18 @@ fn utf8(charset: Option<&str>) -> Result<()> {
 }
 
 /// The route of the topic, or of the topic that `--cluster` names instead.
-async fn route_for(call: &Call, topic: &str) -> Result<TopicRouteData> {
+async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let other = call.matches.try_get_one::<String>("cluster").ok().flatten();
     route(&call.admin, other.map_or(topic, |other| other.trim())).await
 }
 
 /// Finds a message by its unique id or by its offset id.
 async fn find(
-    call: &Call,
+    call: &CommandContext,
     route: &TopicRouteData,
     topic: &str,
     id: &str,
-) -> Result<Option<Message>> {
+) -> Result<Option<MessageExt>> {
     if let Some(found) = query(&call.admin, route, topic, id, 1, true).await?.pop() {
         return Ok(Some(found));
     }
@@ -371,13 +371,13 @@ async fn find(
     Ok(found.filter(|message| message.topic == topic))
 }
 
-async fn by_id(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn by_id(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let body = wants_body(&call)?;
     let mut found = Vec::new();
     for id in call
-        .need("msgId")
+        .require("msgId")
         .split(',')
         .map(str::trim)
         .filter(|id| !id.is_empty())
@@ -386,12 +386,12 @@ async fn by_id(call: Call) -> Result<()> {
         found.push(message.with_context(|| format!("{topic} has no message with the id {id}"))?);
     }
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
-        return hand_over(&call, &route, &found, group, client).await;
+        return consume_directly(&call, &route, &found, group, client).await;
     }
-    if call.truth("sendMessage") == Some(true) {
-        let mut producer = Producer::new(call.admin.clone(), "ReSendMsgById");
+    if call.parse_bool("sendMessage") == Some(true) {
+        let mut producer = MqadminProducer::new(call.admin.clone(), "ReSendMsgById");
         for message in &found {
-            let (queue, id, sent) = producer.send_again(message).await?;
+            let (queue, id, sent) = producer.resend(message).await?;
             say!(
                 "prepare resend msg. originalMsgId={} SendResult [sendStatus={}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}]",
                 unique_id(message),
@@ -403,7 +403,7 @@ async fn by_id(call: Call) -> Result<()> {
         }
         return Ok(());
     }
-    let details = Details {
+    let details = MessageDetails {
         offset_id: true,
         body,
     };
@@ -411,10 +411,10 @@ async fn by_id(call: Call) -> Result<()> {
 }
 
 /// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do not change.
-async fn hand_over(
-    call: &Call,
+async fn consume_directly(
+    call: &CommandContext,
     route: &TopicRouteData,
-    found: &[Message],
+    found: &[MessageExt],
     group: &str,
     client: &str,
 ) -> Result<()> {
@@ -434,7 +434,7 @@ async fn hand_over(
             .find(|broker| broker.broker_addrs.values().any(|a| *a == host));
         let data =
             data.with_context(|| format!("{host}, which stored the message, is not there"))?;
-        let address = reachable(route, &data.broker_name).unwrap_or(host);
+        let address = select_broker_addr(route, &data.broker_name).unwrap_or(host);
         let result = call
             .admin
             .consume_directly(&address, group, client, message, &data.broker_name)
@@ -452,7 +452,7 @@ async fn hand_over(
     Ok(())
 }
 
-const KEYS: Layout = Layout {
+const KEYS: TableLayout = TableLayout {
     heading: "%-50s %4s %40s",
     row: "%-50s %4d %40d",
     columns: &[
@@ -462,19 +462,27 @@ const KEYS: Layout = Layout {
     ],
 };
 
-async fn by_key(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn by_key(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let most = call.number("maxNum")?.unwrap_or(64);
-    let mut found = query(&call.admin, &route, topic, call.need("msgKey"), most, false).await?;
-    within(&call, &mut found)?;
+    let mut found = query(
+        &call.admin,
+        &route,
+        topic,
+        call.require("msgKey"),
+        most,
+        false,
+    )
+    .await?;
+    retain_in_time_range(&call, &mut found)?;
     if found.is_empty() {
         bail!(
             "{topic} has no message with the key {}",
-            call.need("msgKey")
+            call.require("msgKey")
         );
     }
-    let mut listing = Listing::new(&KEYS);
+    let mut listing = MqadminTable::new(&KEYS);
     for message in &found {
         listing.row([
             json!(unique_id(message)),
@@ -487,7 +495,7 @@ async fn by_key(call: Call) -> Result<()> {
         .show(&values, || crate::output::print(&listing.text()))
 }
 
-fn within(call: &Call, found: &mut Vec<Message>) -> Result<()> {
+fn retain_in_time_range(call: &CommandContext, found: &mut Vec<MessageExt>) -> Result<()> {
     let (begin, end) = (call.time("beginTimestamp")?, call.time("endTimestamp")?);
     found.retain(|m| {
         begin.is_none_or(|at| m.store_timestamp >= at)
@@ -496,10 +504,10 @@ fn within(call: &Call, found: &mut Vec<Message>) -> Result<()> {
     Ok(())
 }
 
-async fn by_unique_key(call: Call) -> Result<()> {
-    let (topic, id) = (call.need("topic"), call.need("msgId"));
+async fn by_unique_key(call: CommandContext) -> Result<()> {
+    let (topic, id) = (call.require("topic"), call.require("msgId"));
     let route = route_for(&call, topic).await?;
-    let mut found = query(&call.admin, &route, topic, id, MOST_OF_AN_ID, true).await?;
+    let mut found = query(&call.admin, &route, topic, id, MAX_MESSAGES_PER_ID, true).await?;
     if found.is_empty() {
         bail!("{topic} has no message with the unique id {id}");
     }
@@ -507,21 +515,21 @@ async fn by_unique_key(call: Call) -> Result<()> {
         found.truncate(1);
     }
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
-        return hand_over(&call, &route, &found[..1], group, client).await;
+        return consume_directly(&call, &route, &found[..1], group, client).await;
     }
-    let details = Details {
+    let details = MessageDetails {
         offset_id: false,
         body: false,
     };
     show(&call, &route, &found, details).await
 }
 
-async fn by_offset(call: Call) -> Result<()> {
-    let (topic, name) = (call.need("topic"), call.need("brokerName"));
+async fn by_offset(call: CommandContext) -> Result<()> {
+    let (topic, name) = (call.require("topic"), call.require("brokerName"));
     let route = route(&call.admin, topic).await?;
     let queue_id: i32 = call.number("queueId")?.unwrap_or_default();
     let offset: i64 = call.number("offset")?.unwrap_or_default();
-    let address = reachable(&route, name)
+    let address = select_broker_addr(&route, name)
         .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
     let (found, _) = call
         .admin
@@ -530,7 +538,7 @@ async fn by_offset(call: Call) -> Result<()> {
     if found.is_empty() {
         bail!("queue {queue_id} of {topic} on {name} has no message at offset {offset}");
     }
-    let details = Details {
+    let details = MessageDetails {
         offset_id: true,
         body: wants_body(&call)?,
     };
@@ -539,7 +547,7 @@ async fn by_offset(call: Call) -> Result<()> {
 
 /// One entry of a message trace. Upstream's `TraceDataEncoder` separates its fields by `\u{1}`.
 #[derive(Debug, PartialEq)]
-struct Report {
+struct TraceRecord {
     produced: bool,
     id: String,
     group: String,
@@ -548,11 +556,11 @@ struct Report {
     success: bool,
 }
 
-fn reports(text: &str) -> Vec<Report> {
+fn parse_trace_records(text: &str) -> Vec<TraceRecord> {
     let read = |line: &str| {
         let fields: Vec<&str> = line.split('\u{1}').collect();
         let field = |index: usize| fields.get(index).copied().unwrap_or_default();
-        let report = |produced, id, group, at, cost, success| Report {
+        let report = |produced, id, group, at, cost, success| TraceRecord {
             produced,
             id: field(id).to_owned(),
             group: field(group).to_owned(),
@@ -579,9 +587,9 @@ fn reports(text: &str) -> Vec<Report> {
 
 const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 
-async fn trace(call: Call) -> Result<()> {
+async fn trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or("RMQ_SYS_TRACE_TOPIC");
-    let id = call.need("msgId");
+    let id = call.require("msgId");
     let route = route(&call.admin, topic).await?;
     let mut found = query(
         &call.admin,
@@ -592,11 +600,11 @@ async fn trace(call: Call) -> Result<()> {
         false,
     )
     .await?;
-    within(&call, &mut found)?;
+    retain_in_time_range(&call, &mut found)?;
     let mut produced = Vec::new();
     let mut consumed: BTreeMap<String, Vec<[Value; 6]>> = BTreeMap::new();
     for message in &found {
-        for report in reports(&shown_body(message, usize::MAX))
+        for report in parse_trace_records(&shown_body(message, usize::MAX))
             .into_iter()
             .filter(|r| r.id == id)
         {
@@ -646,15 +654,15 @@ async fn trace(call: Call) -> Result<()> {
 }
 
 /// The part of a queue that a command reads: all of it, or the messages between two times.
-struct Range {
+struct QueueRange {
     queue: MessageQueue,
     address: String,
     offset: i64,
     end: i64,
 }
 
-impl Range {
-    async fn new(call: &Call, queue: MessageQueue, address: String) -> Result<Self> {
+impl QueueRange {
+    async fn new(call: &CommandContext, queue: MessageQueue, address: String) -> Result<Self> {
         let at = |time| {
             call.admin
                 .search_offset(&address, &queue.topic, queue.queue_id, time)
@@ -683,7 +691,11 @@ impl Range {
         })
     }
 
-    async fn pull(&mut self, call: &Call, most: i32) -> Result<(Vec<Message>, &'static str)> {
+    async fn pull(
+        &mut self,
+        call: &CommandContext,
+        most: i32,
+    ) -> Result<(Vec<MessageExt>, &'static str)> {
         let MessageQueue {
             topic, queue_id, ..
         } = &self.queue;
@@ -698,7 +710,7 @@ impl Range {
 }
 
 /// Upstream's `PullStatus`.
-fn status(found: &[Message], offset: i64, header: &PullMessageResponseHeader) -> &'static str {
+fn status(found: &[MessageExt], offset: i64, header: &PullMessageResponseHeader) -> &'static str {
     if !found.is_empty() {
         "FOUND"
     } else if offset == header.max_offset {
@@ -718,7 +730,7 @@ fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
         .iter()
         .filter(|data| data.perm & PERM_READ != 0)
     {
-        let Some(address) = reachable(route, &data.broker_name) else {
+        let Some(address) = select_broker_addr(route, &data.broker_name) else {
             continue;
         };
         let ids = 0..data.read_queue_nums;
@@ -734,7 +746,7 @@ fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
 }
 
 /// Whether a message has one of the tags in an expression such as `TagA || TagB`.
-fn wanted(expression: Option<&str>, message: &Message) -> bool {
+fn matches_tags(expression: Option<&str>, message: &MessageExt) -> bool {
     let expression = expression.unwrap_or("*");
     expression == "*"
         || expression
@@ -742,7 +754,7 @@ fn wanted(expression: Option<&str>, message: &Message) -> bool {
             .any(|tag| tag.trim() == named(message, property::TAGS))
 }
 
-fn line(message: &Message, broker_name: &str, body: bool) -> String {
+fn line(message: &MessageExt, broker_name: &str, body: bool) -> String {
     let body = if body {
         shown_body(message, usize::MAX)
     } else {
@@ -755,15 +767,15 @@ fn line(message: &Message, broker_name: &str, body: bool) -> String {
     )
 }
 
-async fn print(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn print(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     utf8(call.get("charsetName"))?;
-    let body = call.truth("printBody").unwrap_or(true);
+    let body = call.parse_bool("printBody").unwrap_or(true);
     let route = route(&call.admin, call.get("lmqParentTopic").unwrap_or(topic)).await?;
-    let table = call.output == crate::output::Format::Table;
+    let table = call.output == crate::output::OutputFormat::Table;
     let mut all = Vec::new();
     for (queue, address) in queues(&route, topic) {
-        let mut range = Range::new(&call, queue, address).await?;
+        let mut range = QueueRange::new(&call, queue, address).await?;
         let name = java::queue(&range.queue);
         if table {
             say!(
@@ -774,7 +786,7 @@ async fn print(call: Call) -> Result<()> {
         }
         while range.offset < range.end {
             let (mut found, status) = range.pull(&call, BATCH).await?;
-            found.retain(|message| wanted(call.get("subExpression"), message));
+            found.retain(|message| matches_tags(call.get("subExpression"), message));
             if !table {
                 all.extend(found.iter().map(as_json));
             } else if found.is_empty() {
@@ -810,14 +822,14 @@ async fn print(call: Call) -> Result<()> {
     }
 }
 
-async fn print_queue(call: Call) -> Result<()> {
-    let (topic, name) = (call.need("topic"), call.need("brokerName"));
+async fn print_queue(call: CommandContext) -> Result<()> {
+    let (topic, name) = (call.require("topic"), call.require("brokerName"));
     utf8(call.get("charsetName"))?;
     let route = route(&call.admin, topic).await?;
-    let address = reachable(&route, name)
+    let address = select_broker_addr(&route, name)
         .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
     let queue = MessageQueue::new(topic, name, call.number("queueId")?.unwrap_or_default());
-    let mut range = Range::new(&call, queue, address).await?;
+    let mut range = QueueRange::new(&call, queue, address).await?;
     let mut all = Vec::new();
     let mut tags: BTreeMap<String, u64> = BTreeMap::new();
     while range.offset < range.end {
@@ -825,7 +837,7 @@ async fn print_queue(call: Call) -> Result<()> {
         if status != "FOUND" {
             break;
         }
-        found.retain(|message| wanted(call.get("subExpression"), message));
+        found.retain(|message| matches_tags(call.get("subExpression"), message));
         for message in &found {
             if let Some(tag) = message.properties.get(property::TAGS) {
                 *tags.entry(tag.clone()).or_default() += 1;
@@ -833,24 +845,24 @@ async fn print_queue(call: Call) -> Result<()> {
         }
         all.extend(found);
     }
-    let body = call.truth("printBody").unwrap_or(false);
+    let body = call.parse_bool("printBody").unwrap_or(false);
     let mut tags: Vec<(String, u64)> = tags.into_iter().collect();
     tags.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let values: Vec<Value> = all.iter().map(as_json).collect();
     call.output.show(&values, || {
-        if call.truth("print") == Some(true) {
+        if call.parse_bool("print") == Some(true) {
             all.iter()
                 .for_each(|message| say!("{}", line(message, name, body)));
         }
-        if call.truth("calculate") == Some(true) {
+        if call.parse_bool("calculate") == Some(true) {
             tags.iter()
                 .for_each(|(tag, count)| say!("Tag: {tag:<30} Count: {count}"));
         }
     })
 }
 
-async fn consume(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn consume(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let name = call.get("brokerName");
     let queue_id: Option<i32> = call.number("queueId")?;
     let offset: Option<i64> = call.number("offset")?;
@@ -877,7 +889,7 @@ async fn consume(call: Call) -> Result<()> {
         if left <= 0 {
             break;
         }
-        let mut range = Range::new(&call, queue, address).await?;
+        let mut range = QueueRange::new(&call, queue, address).await?;
         let queue = java::queue(&range.queue);
         if let Some(offset) = offset {
             if offset > range.end {
@@ -926,9 +938,9 @@ async fn consume(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn entries(call: Call) -> Result<()> {
+async fn entries(call: CommandContext) -> Result<()> {
     const LINE: &str = "======================================";
-    let topic = call.need("topic");
+    let topic = call.require("topic");
     let address = match call.get("broker") {
         Some(address) => address.to_owned(),
         None => broker::master_of(&call, topic).await?,
@@ -982,10 +994,11 @@ mod tests {
     fn reports_of_old_and_new_clients() {
         let old = "Pub\u{1}7\u{1}Region\u{1}Shop\u{1}T\u{1}ID\u{1}\u{1}\u{1}h:1\u{1}5\u{1}3\u{1}0\u{1}true\u{2}";
         let new = "Pub\u{1}7\u{1}Region\u{1}Shop\u{1}T\u{1}ID\u{1}\u{1}\u{1}h:1\u{1}5\u{1}3\u{1}0\u{1}OFFSET\u{1}true\u{1}h\u{2}";
-        assert_eq!(reports(old), reports(new));
-        assert!(reports(old)[0].success && reports(old)[0].id == "ID");
-        let consumed =
-            reports("SubAfter\u{1}R\u{1}ID\u{1}4\u{1}false\u{1}key\u{1}0\u{1}9\u{1}Billing\u{2}");
+        assert_eq!(parse_trace_records(old), parse_trace_records(new));
+        assert!(parse_trace_records(old)[0].success && parse_trace_records(old)[0].id == "ID");
+        let consumed = parse_trace_records(
+            "SubAfter\u{1}R\u{1}ID\u{1}4\u{1}false\u{1}key\u{1}0\u{1}9\u{1}Billing\u{2}",
+        );
         assert_eq!(
             (
                 consumed[0].group.as_str(),
@@ -994,6 +1007,6 @@ mod tests {
             ),
             ("Billing", 9, false)
         );
-        assert!(reports("SubBefore\u{1}1\u{2}nonsense").is_empty());
+        assert!(parse_trace_records("SubBefore\u{1}1\u{2}nonsense").is_empty());
     }
 }

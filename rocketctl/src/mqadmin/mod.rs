@@ -22,37 +22,37 @@ use std::pin::Pin;
 use std::str::FromStr;
 use std::time::Duration;
 
-use admin::{Admin, Error};
+use admin::{AdminClient, AdminError};
 use anyhow::{Result, bail};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, FromArgMatches as _};
 use remoting::RemotingClient;
 
-use self::java::Listing;
-use crate::cli::Global;
-use crate::output::Format;
+use self::java::MqadminTable;
+use crate::cli::GlobalArgs;
+use crate::output::OutputFormat;
 
-type Work = Pin<Box<dyn Future<Output = Result<()>>>>;
+type CommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
 
 /// A command.
-struct Command {
+struct MqadminCommand {
     name: &'static str,
     about: &'static str,
-    options: &'static [Opt],
+    options: &'static [OptionSpec],
     /// One of these options is required.
     one_of: &'static [&'static str],
     /// The command has a result that `--output json` can show.
     shows: bool,
-    run: fn(Call) -> Work,
+    run: fn(CommandContext) -> CommandFuture,
 }
 
-impl Command {
+impl MqadminCommand {
     /// A command that changes something.
-    const fn does(
+    const fn action(
         name: &'static str,
         about: &'static str,
-        options: &'static [Opt],
-        run: fn(Call) -> Work,
+        options: &'static [OptionSpec],
+        run: fn(CommandContext) -> CommandFuture,
     ) -> Self {
         Self {
             name,
@@ -65,15 +65,15 @@ impl Command {
     }
 
     /// A command that shows something.
-    const fn shows(
+    const fn query(
         name: &'static str,
         about: &'static str,
-        options: &'static [Opt],
-        run: fn(Call) -> Work,
+        options: &'static [OptionSpec],
+        run: fn(CommandContext) -> CommandFuture,
     ) -> Self {
         Self {
             shows: true,
-            ..Self::does(name, about, options, run)
+            ..Self::action(name, about, options, run)
         }
     }
 
@@ -84,35 +84,40 @@ impl Command {
 }
 
 /// An option with the same names as in Apache's tool.
-struct Opt {
+struct OptionSpec {
     short: Option<char>,
     long: &'static str,
-    takes: Takes,
+    takes: OptionKind,
     help: &'static str,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Takes {
+enum OptionKind {
     Nothing,
     Value,
     /// The option is required and has a value.
     Needed,
 }
 
-const fn flag(short: char, long: &'static str, help: &'static str) -> Opt {
-    opt(Some(short), long, Takes::Nothing, help)
+const fn flag(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Nothing, help)
 }
 
-const fn value(short: char, long: &'static str, help: &'static str) -> Opt {
-    opt(Some(short), long, Takes::Value, help)
+const fn value(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Value, help)
 }
 
-const fn needed(short: char, long: &'static str, help: &'static str) -> Opt {
-    opt(Some(short), long, Takes::Needed, help)
+const fn required(short: char, long: &'static str, help: &'static str) -> OptionSpec {
+    opt(Some(short), long, OptionKind::Needed, help)
 }
 
-const fn opt(short: Option<char>, long: &'static str, takes: Takes, help: &'static str) -> Opt {
-    Opt {
+const fn opt(
+    short: Option<char>,
+    long: &'static str,
+    takes: OptionKind,
+    help: &'static str,
+) -> OptionSpec {
+    OptionSpec {
         short,
         long,
         takes,
@@ -120,18 +125,18 @@ const fn opt(short: Option<char>, long: &'static str, takes: Takes, help: &'stat
     }
 }
 
-const BROKER: Opt = value('b', "brokerAddr", "Broker address, host:port");
-const CLUSTER: Opt = value('c', "clusterName", "Every master of this cluster");
-const TOPIC: Opt = needed('t', "topic", "Topic name");
+const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
+const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
+const TOPIC: OptionSpec = required('t', "topic", "Topic name");
 /// Light queues (of rocketmq-mqtt) have no route; commands use the route of another topic.
-const ROUTE_OF: Opt = value(
+const ROUTE_OF: OptionSpec = value(
     'c',
     "cluster",
     "Another topic, or the cluster's name, whose route is taken",
 );
 
 /// Commands of Apache's tool that are not included, with the reason.
-const LEFT_OUT: [(&str, &[&str]); 5] = [
+const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 5] = [
     (
         "static topics are not served",
         &["updateStaticTopic", "remappingStaticTopic"],
@@ -168,7 +173,7 @@ const LEFT_OUT: [(&str, &[&str]); 5] = [
     ),
 ];
 
-fn commands() -> impl Iterator<Item = &'static Command> {
+fn commands() -> impl Iterator<Item = &'static MqadminCommand> {
     [
         cluster::COMMANDS,
         topic::COMMANDS,
@@ -187,20 +192,20 @@ fn commands() -> impl Iterator<Item = &'static Command> {
 }
 
 /// The options of a call, and the client that sends its requests.
-struct Call {
+struct CommandContext {
     matches: ArgMatches,
-    admin: Admin,
-    output: Format,
+    admin: AdminClient,
+    output: OutputFormat,
 }
 
-impl Call {
+impl CommandContext {
     /// The value of an option without surrounding blanks.
     fn get(&self, long: &str) -> Option<&str> {
         self.matches.get_one::<String>(long).map(|v| v.trim())
     }
 
     /// The value of a required option.
-    fn need(&self, long: &str) -> &str {
+    fn require(&self, long: &str) -> &str {
         self.get(long).unwrap_or_default()
     }
 
@@ -218,7 +223,7 @@ impl Call {
     }
 
     /// Java's `Boolean.parseBoolean`: every value except "true" is false.
-    fn truth(&self, long: &str) -> Option<bool> {
+    fn parse_bool(&self, long: &str) -> Option<bool> {
         self.get(long).map(|text| text.eq_ignore_ascii_case("true"))
     }
 
@@ -242,7 +247,7 @@ impl Call {
         Ok(masters.into_values().collect())
     }
 
-    fn show(&self, listing: &Listing) -> Result<()> {
+    fn show(&self, listing: &MqadminTable) -> Result<()> {
         self.output
             .show(&listing.json(), || crate::output::print(&listing.text()))
     }
@@ -260,7 +265,7 @@ async fn repeat(seconds: Option<u64>, mut once: impl AsyncFnMut() -> Result<()>)
 }
 
 fn parser() -> clap::Command {
-    let mut parser = Global::augment_args(clap::Command::new("mqadmin"))
+    let mut parser = GlobalArgs::augment_args(clap::Command::new("mqadmin"))
         .mut_arg("namesrv", |arg| arg.visible_alias("namesrvAddr"))
         .version(env!("CARGO_PKG_VERSION"))
         .about("The commands of the original's mqadmin, for any cluster")
@@ -273,13 +278,13 @@ fn parser() -> clap::Command {
     parser
 }
 
-fn subcommand(command: &Command) -> clap::Command {
+fn subcommand(command: &MqadminCommand) -> clap::Command {
     let arg = |name: &'static str, long: &'static str| Arg::new(name).long(long);
     let taken = |letter| command.options.iter().any(|o| o.short == Some(letter));
     let mut parser = clap::Command::new(command.name).about(command.about);
     if command.shows {
         let output = arg("output", "output")
-            .value_parser(clap::builder::EnumValueParser::<Format>::new())
+            .value_parser(clap::builder::EnumValueParser::<OutputFormat>::new())
             .default_value("table")
             .help("How the result is shown");
         // Some commands of Apache's tool have another option `-o`.
@@ -295,9 +300,9 @@ fn subcommand(command: &Command) -> clap::Command {
             arg = arg.short(short);
         }
         parser = parser.arg(match option.takes {
-            Takes::Nothing => arg.action(ArgAction::SetTrue),
+            OptionKind::Nothing => arg.action(ArgAction::SetTrue),
             takes => arg
-                .required(takes == Takes::Needed)
+                .required(takes == OptionKind::Needed)
                 .value_name("VALUE")
                 .allow_hyphen_values(true),
         });
@@ -313,7 +318,7 @@ fn subcommand(command: &Command) -> clap::Command {
 }
 
 /// Apache's tool ignores the case of a command's name, and accepts long options with one dash.
-fn as_the_parser_knows(args: &[OsString]) -> Vec<OsString> {
+fn normalize_args(args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     let Some(command) = args
         .get(1)
@@ -337,16 +342,16 @@ fn as_the_parser_knows(args: &[OsString]) -> Vec<OsString> {
 }
 
 /// A valid command line.
-pub(crate) struct Line {
-    command: &'static Command,
+pub(crate) struct ParsedCommand {
+    command: &'static MqadminCommand,
     matches: ArgMatches,
 }
 
 /// Parses `args`, which begin with the program's name.
-pub(crate) fn parse(args: &[OsString]) -> Result<Line, clap::Error> {
-    let args = as_the_parser_knows(args);
+pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
+    let args = normalize_args(args);
     let left_out = args.get(1).and_then(|name| name.to_str()).and_then(|name| {
-        let (why, _) = LEFT_OUT
+        let (why, _) = UNSUPPORTED_COMMANDS
             .iter()
             .find(|(_, names)| names.iter().any(|left| left.eq_ignore_ascii_case(name)))?;
         Some(format!("{name} is not among these commands: {why}\n"))
@@ -358,27 +363,27 @@ pub(crate) fn parse(args: &[OsString]) -> Result<Line, clap::Error> {
     found
         .and_then(|(name, matches)| {
             let command = commands().find(|command| command.name == name)?;
-            Some(Line { command, matches })
+            Some(ParsedCommand { command, matches })
         })
         .ok_or_else(|| clap::Error::new(ErrorKind::MissingSubcommand))
 }
 
-pub(crate) fn run(line: Line) -> Result<()> {
-    let Line { command, matches } = line;
-    let global = Global::from_arg_matches(&matches)?;
+pub(crate) fn run(line: ParsedCommand) -> Result<()> {
+    let ParsedCommand { command, matches } = line;
+    let global = GlobalArgs::from_arg_matches(&matches)?;
     crate::admin::connect_as(global.identity()?);
     // Commands for a single broker do not need a name server.
     let name_servers = global.name_servers();
     let output = match command.shows {
         true => matches.get_one("output").copied().unwrap_or_default(),
-        false => Format::Table,
+        false => OutputFormat::Table,
     };
     let result = crate::admin::block_on(async {
         let broker = matches.try_get_one::<String>(BROKER.long).ok().flatten();
         let name_servers = name_servers.as_deref().unwrap_or_default();
         let config = crate::admin::client(broker.map_or(name_servers, |address| address.trim()));
-        let admin = Admin::new(RemotingClient::new(config), name_servers);
-        (command.run)(Call {
+        let admin = AdminClient::new(RemotingClient::new(config), name_servers);
+        (command.run)(CommandContext {
             matches,
             admin,
             output,
@@ -389,7 +394,7 @@ pub(crate) fn run(line: Line) -> Result<()> {
         (Err(error), Err(missing))
             if error
                 .downcast_ref()
-                .is_some_and(|e| matches!(e, Error::NoNameServer)) =>
+                .is_some_and(|e| matches!(e, AdminError::NoNameServer)) =>
         {
             Err(missing)
         }
@@ -401,7 +406,7 @@ pub(crate) fn run(line: Line) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<Line, clap::Error> {
+    fn parsed(text: &str) -> Result<ParsedCommand, clap::Error> {
         let args: Vec<OsString> = text.split(' ').map(Into::into).collect();
         parse(&args)
     }
@@ -451,7 +456,7 @@ mod tests {
     }
 
     /// All commands of upstream's `MQAdminStartup`, 4.9.8 and 5.3.3.
-    const ORIGINAL: &str = "updateTopic updateTopicList deleteTopic updateSubGroup updateSubGroupList setConsumeMode deleteSubGroup updateBrokerConfig updateTopicPerm \
+    const UPSTREAM_COMMANDS: &str = "updateTopic updateTopicList deleteTopic updateSubGroup updateSubGroupList setConsumeMode deleteSubGroup updateBrokerConfig updateTopicPerm \
         topicRoute topicStatus topicClusterList addBroker removeBroker resetMasterFlushOffset brokerStatus queryMsgById queryMsgByKey queryMsgByUniqueKey queryMsgByOffset \
         queryMsgTraceById printMsg printMsgByQueue sendMsgStatus brokerConsumeStats producerConnection consumerConnection consumerProgress consumerStatus cloneGroupOffset \
         producer clusterList topicList updateKvConfig deleteKvConfig wipeWritePerm addWritePerm resetOffsetByTime skipAccumulatedMessage updateOrderConf cleanExpiredCQ \
@@ -464,9 +469,9 @@ mod tests {
 
     #[test]
     fn every_command_of_the_original_is_here_or_refused_with_a_reason() {
-        for name in ORIGINAL.split_whitespace() {
+        for name in UPSTREAM_COMMANDS.split_whitespace() {
             let here = commands().filter(|command| command.name == name).count();
-            let left_out = LEFT_OUT
+            let left_out = UNSUPPORTED_COMMANDS
                 .iter()
                 .flat_map(|(_, names)| *names)
                 .filter(|left| **left == name)

@@ -5,75 +5,80 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use serde_json::json;
 
-use super::{Call, Command, java, needed};
+use super::{CommandContext, MqadminCommand, java, required};
 
-const SPACE: super::Opt = needed('s', "namespace", "Namespace");
-const KEY: super::Opt = needed('k', "key", "Key");
-const BROKER_NAME: super::Opt = needed('b', "brokerName", "Broker name, as clusterList shows it");
+const NAMESPACE: super::OptionSpec = required('s', "namespace", "Namespace");
+const KEY: super::OptionSpec = required('k', "key", "Key");
+const BROKER_NAME: super::OptionSpec =
+    required('b', "brokerName", "Broker name, as clusterList shows it");
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "updateKvConfig",
         "Writes a pair of the name servers' key-value table",
-        &[SPACE, KEY, needed('v', "value", "Its value")],
+        &[NAMESPACE, KEY, required('v', "value", "Its value")],
         |call| Box::pin(put(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "deleteKvConfig",
         "Deletes a pair of the name servers' key-value table",
-        &[SPACE, KEY],
+        &[NAMESPACE, KEY],
         |call| Box::pin(delete(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "wipeWritePerm",
         "Sends producers away from a broker, on every name server",
         &[BROKER_NAME],
         |call| Box::pin(write_perm(call, false)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "addWritePerm",
         "Lets producers come back to a broker, on every name server",
         &[BROKER_NAME],
         |call| Box::pin(write_perm(call, true)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "getNamesrvConfig",
         "The configuration of every name server",
         &[],
         |call| Box::pin(config(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "updateNamesrvConfig",
         "Changes a key of every name server while it runs",
-        &[KEY, needed('v', "value", "Its value")],
+        &[KEY, required('v', "value", "Its value")],
         |call| Box::pin(update(call)),
     ),
 ];
 
-async fn put(call: Call) -> Result<()> {
+async fn put(call: CommandContext) -> Result<()> {
     call.admin
-        .put_kv(call.need("namespace"), call.need("key"), call.need("value"))
+        .put_kv(
+            call.require("namespace"),
+            call.require("key"),
+            call.require("value"),
+        )
         .await?;
     say!("create or update kv config to namespace success.");
     Ok(())
 }
 
-async fn delete(call: Call) -> Result<()> {
+async fn delete(call: CommandContext) -> Result<()> {
     call.admin
-        .delete_kv(call.need("namespace"), call.need("key"))
+        .delete_kv(call.require("namespace"), call.require("key"))
         .await?;
     say!("delete kv config from namespace success.");
     Ok(())
 }
 
 /// The addresses of all name servers.
-async fn name_servers(call: &Call) -> Result<Vec<String>> {
+async fn name_servers(call: &CommandContext) -> Result<Vec<String>> {
     let all = call.admin.name_server_addresses().await?;
     Ok(all.iter().map(ToString::to_string).collect())
 }
 
-async fn write_perm(call: Call, writable: bool) -> Result<()> {
-    let broker = call.need("brokerName");
+async fn write_perm(call: CommandContext, writable: bool) -> Result<()> {
+    let broker = call.require("brokerName");
     let verb = if writable { "add" } else { "wipe" };
     let mut failed = 0;
     for address in name_servers(&call).await? {
@@ -97,7 +102,7 @@ async fn write_perm(call: Call, writable: bool) -> Result<()> {
     Ok(())
 }
 
-async fn config(call: Call) -> Result<()> {
+async fn config(call: CommandContext) -> Result<()> {
     let mut all = BTreeMap::new();
     for address in name_servers(&call).await? {
         let values = call.admin.name_server_config(&address).await?;
@@ -116,8 +121,8 @@ async fn config(call: Call) -> Result<()> {
     })
 }
 
-async fn update(call: Call) -> Result<()> {
-    let (key, value) = (call.need("key"), call.need("value"));
+async fn update(call: CommandContext) -> Result<()> {
+    let (key, value) = (call.require("key"), call.require("value"));
     let changes = BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let all = name_servers(&call).await?;
     for address in &all {

@@ -5,24 +5,24 @@ use protocol::body::MessageQueue;
 use protocol::response_code::CONSUMER_NOT_ONLINE;
 use serde_json::json;
 
-use super::consumer::consumed;
-use super::java::{self, Layout, Listing};
-use super::{Call, Command, ROUTE_OF, TOPIC, needed, value};
-use crate::admin::{reachable, route};
+use super::consumer::consume_stats;
+use super::java::{self, MqadminTable, TableLayout};
+use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, required, value};
+use crate::admin::{route, select_broker_addr};
 
-const GROUP: super::Opt = needed('g', "group", "Consumer group");
-const FORCE: super::Opt = value('f', "force", "false: only back, never forward");
+const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
+const FORCE: super::OptionSpec = value('f', "force", "false: only back, never forward");
 /// The timestamp that means the end of each queue.
 const END: i64 = -1;
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::shows(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
         "resetOffsetByTime",
         "Lets a consumer group go on from a time",
         &[
             GROUP,
             TOPIC,
-            needed(
+            required(
                 's',
                 "timestamp",
                 "now, milliseconds since 1970, or yyyy-MM-dd#HH:mm:ss:SSS",
@@ -39,18 +39,18 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(by_time(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "skipAccumulatedMessage",
         "Lets a consumer group go on with what comes next",
         &[GROUP, TOPIC, FORCE, ROUTE_OF],
         |call| Box::pin(skip(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "cloneGroupOffset",
         "Gives a consumer group the offsets of another",
         &[
-            needed('s', "srcGroup", "The group that has them"),
-            needed('d', "destGroup", "The group that gets them"),
+            required('s', "srcGroup", "The group that has them"),
+            required('d', "destGroup", "The group that gets them"),
             TOPIC,
             value(
                 'o',
@@ -63,7 +63,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// The offsets that the broker has set.
-const TOLD: Layout = Layout {
+const BROKER_RESET: TableLayout = TableLayout {
     heading: "%-40s  %-40s  %-40s",
     row: "%-40.32s  %-40d  %-40d",
     columns: &[
@@ -75,7 +75,7 @@ const TOLD: Layout = Layout {
 
 macro_rules! written {
     ($last:literal) => {
-        Layout {
+        TableLayout {
             heading: "%-20s  %-20s  %-20s  %-20s  %-20s  %-20s",
             row: "%-20.32s  %-20d  %-20d  %-20d  %-20d  %-20d",
             columns: &[
@@ -91,17 +91,17 @@ macro_rules! written {
 }
 
 /// Older brokers reset only groups that are online. For other groups the tool calculates and commits the offsets.
-const RESET: Layout = written!("#resetOffset");
-const SKIPPED: Layout = written!("#rollbackOffset");
+const RESET: TableLayout = written!("#resetOffset");
+const SKIPPED: TableLayout = written!("#rollbackOffset");
 
 /// Resets the offsets of a group. The flag is true if the broker did it, and false if this tool had to.
 async fn reset(
-    call: &Call,
+    call: &CommandContext,
     timestamp_ms: i64,
-    written: &'static Layout,
-) -> Result<(Listing, bool)> {
-    let (group, topic) = (call.need("group"), call.need("topic"));
-    let force = call.truth("force").unwrap_or(true);
+    written: &'static TableLayout,
+) -> Result<(MqadminTable, bool)> {
+    let (group, topic) = (call.require("group"), call.require("topic"));
+    let force = call.parse_bool("force").unwrap_or(true);
     let route = route(&call.admin, call.get("cluster").unwrap_or(topic)).await?;
     let only = call.matches.try_get_one::<String>("broker").ok().flatten();
     let mut brokers: Vec<(&str, String)> = route
@@ -110,7 +110,7 @@ async fn reset(
         .filter_map(|broker| {
             Some((
                 broker.broker_name.as_str(),
-                reachable(&route, &broker.broker_name)?,
+                select_broker_addr(&route, &broker.broker_name)?,
             ))
         })
         .filter(|(_, address)| only.is_none_or(|only| only == address))
@@ -119,7 +119,7 @@ async fn reset(
     if brokers.is_empty() {
         bail!("no broker with the topic {topic} can be asked");
     }
-    let mut told = Listing::new(&TOLD);
+    let mut told = MqadminTable::new(&BROKER_RESET);
     let mut offline = false;
     for (_, address) in &brokers {
         match call
@@ -143,7 +143,7 @@ async fn reset(
     if !offline {
         return Ok((told, true));
     }
-    let mut listing = Listing::new(written);
+    let mut listing = MqadminTable::new(written);
     for (name, address) in brokers {
         let stats = call.admin.consume_stats(&address, group, None).await?;
         let mut queues: Vec<(MessageQueue, i64, i64)> = stats
@@ -199,14 +199,14 @@ async fn reset(
     Ok((listing, false))
 }
 
-async fn by_time(call: Call) -> Result<()> {
+async fn by_time(call: CommandContext) -> Result<()> {
     let (group, topic, text) = (
-        call.need("group"),
-        call.need("topic"),
-        call.need("timestamp"),
+        call.require("group"),
+        call.require("topic"),
+        call.require("timestamp"),
     );
     let time = java::parse_time(text)?;
-    let force = call.truth("force").unwrap_or(true);
+    let force = call.parse_bool("force").unwrap_or(true);
     if let Some(queue_id) = call.number::<i32>("queue")? {
         let broker = call
             .get("broker")
@@ -240,21 +240,21 @@ async fn by_time(call: Call) -> Result<()> {
     })
 }
 
-async fn skip(call: Call) -> Result<()> {
+async fn skip(call: CommandContext) -> Result<()> {
     let (listing, _) = reset(&call, END, &SKIPPED).await?;
     call.show(&listing)
 }
 
-async fn copy(call: Call) -> Result<()> {
+async fn copy(call: CommandContext) -> Result<()> {
     let (from, to, topic) = (
-        call.need("srcGroup"),
-        call.need("destGroup"),
-        call.need("topic"),
+        call.require("srcGroup"),
+        call.require("destGroup"),
+        call.require("topic"),
     );
     let has_consumed = route(&call.admin, &format!("%RETRY%{from}")).await;
     has_consumed.with_context(|| format!("no consumer has ever been in the group {from}"))?;
     let route = route(&call.admin, topic).await?;
-    let stats = consumed(&call, from, Some(topic)).await?;
+    let stats = consume_stats(&call, from, Some(topic)).await?;
     let known: Vec<_> = stats
         .offset_table
         .iter()
@@ -264,8 +264,8 @@ async fn copy(call: Call) -> Result<()> {
         anyhow::bail!("the consumer group {from} has no offsets for the topic {topic}");
     }
     for (queue, offsets) in known {
-        let address =
-            reachable(&route, &queue.broker_name).context("the route has changed: try again")?;
+        let address = select_broker_addr(&route, &queue.broker_name)
+            .context("the route has changed: try again")?;
         call.admin
             .update_consumer_offset(&address, to, topic, queue.queue_id, offsets.consumer_offset)
             .await?;

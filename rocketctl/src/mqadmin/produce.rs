@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use admin::{Admin, Message, Sent, send_to, unique_id};
+use admin::{AdminClient, MessageExt, SendResult, send_to, unique_id};
 use anyhow::{Context, Result, bail};
 use protocol::body::MessageQueue;
 use protocol::message::{property, push_property};
 use serde_json::json;
 
-use super::java::{self, Layout, Listing};
-use super::{Call, Command, TOPIC, needed, value};
-use crate::admin::{reachable, route};
-use crate::message::queues_to_write;
+use super::java::{self, MqadminTable, TableLayout};
+use super::{CommandContext, MqadminCommand, TOPIC, required, value};
+use crate::admin::{route, select_broker_addr};
+use crate::message::writable_queues;
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::shows(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::query(
         "sendMessage",
         "Sends a message",
         &[
             TOPIC,
-            needed('p', "body", "Its text"),
+            required('p', "body", "Its text"),
             value('k', "key", "Keys to find it by, parted by blanks"),
             value('c', "tags", "Its tag"),
             value('b', "broker", "Only to this broker, by name"),
@@ -29,11 +29,11 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(send(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "sendMsgStatus",
         "Sends messages to one broker and shows how long each takes",
         &[
-            needed(
+            required(
                 'b',
                 "brokerName",
                 "Broker name; its topic of the same name is used",
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(to_broker(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "checkMsgSendRT",
         "Sends messages to each queue of a topic in turn and shows how long each takes",
         &[
@@ -61,15 +61,15 @@ pub(super) fn filled(size: usize) -> Vec<u8> {
 }
 
 /// Sends messages to the queues of a topic in turn.
-pub(super) struct Producer {
-    admin: Admin,
+pub(super) struct MqadminProducer {
+    admin: AdminClient,
     group: &'static str,
     queues: BTreeMap<String, Vec<(MessageQueue, String)>>,
     sent: u64,
 }
 
-impl Producer {
-    pub(super) fn new(admin: Admin, group: &'static str) -> Self {
+impl MqadminProducer {
+    pub(super) fn new(admin: AdminClient, group: &'static str) -> Self {
         Self {
             admin,
             group,
@@ -82,9 +82,9 @@ impl Producer {
         &mut self,
         topic: &str,
         body: &[u8],
-    ) -> Result<(MessageQueue, String, Sent)> {
+    ) -> Result<(MessageQueue, String, SendResult)> {
         if !self.queues.contains_key(topic) {
-            let queues = queues_to_write(&self.admin, topic).await?;
+            let queues = writable_queues(&self.admin, topic).await?;
             self.queues.insert(topic.to_owned(), queues);
         }
         let queues = &self.queues[topic];
@@ -95,11 +95,11 @@ impl Producer {
     }
 
     /// Sends a stored message again, with the same properties.
-    pub(super) async fn send_again(
+    pub(super) async fn resend(
         &mut self,
-        message: &Message,
-    ) -> Result<(MessageQueue, String, Sent)> {
-        let queues = queues_to_write(&self.admin, &message.topic).await?;
+        message: &MessageExt,
+    ) -> Result<(MessageQueue, String, SendResult)> {
+        let queues = writable_queues(&self.admin, &message.topic).await?;
         let turn = usize::try_from(self.sent).unwrap_or(0) % queues.len();
         let (queue, address) = &queues[turn];
         let mut properties = Vec::new();
@@ -130,7 +130,7 @@ impl Producer {
         address: &str,
         named: &[(&str, Option<&str>)],
         body: &[u8],
-    ) -> Result<(String, Sent)> {
+    ) -> Result<(String, SendResult)> {
         let id = unique_id(self.sent);
         self.sent += 1;
         let mut properties = Vec::new();
@@ -144,7 +144,7 @@ impl Producer {
     }
 }
 
-const SENT: Layout = Layout {
+const SENT: TableLayout = TableLayout {
     heading: "%-32s  %-4s  %-20s    %s",
     row: "%-32s  %-4s  %-20s    %s",
     columns: &[
@@ -155,25 +155,25 @@ const SENT: Layout = Layout {
     ],
 };
 
-async fn send(call: Call) -> Result<()> {
-    let (topic, broker) = (call.need("topic"), call.get("broker"));
+async fn send(call: CommandContext) -> Result<()> {
+    let (topic, broker) = (call.require("topic"), call.get("broker"));
     let queue_id: Option<i32> = call.number("qid")?;
     if queue_id.is_some() && broker.is_none() {
         bail!("--qid requires --broker");
     }
-    if call.truth("msgTraceEnable") == Some(true) {
+    if call.parse_bool("msgTraceEnable") == Some(true) {
         bail!("this tool does not write message traces: omit --msgTraceEnable");
     }
     let (queue, address) = match (broker, queue_id) {
         // A producer does not choose read-only queues, but a named queue is used anyway.
         (Some(name), Some(id)) => {
             let route = route(&call.admin, topic).await?;
-            let address = reachable(&route, name)
+            let address = select_broker_addr(&route, name)
                 .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
             (MessageQueue::new(topic, name, id), address)
         }
         _ => {
-            let mut queues = queues_to_write(&call.admin, topic).await?;
+            let mut queues = writable_queues(&call.admin, topic).await?;
             queues.retain(|(queue, _)| broker.is_none_or(|name| name == queue.broker_name));
             // Consecutive calls should use different queues.
             let turn = usize::try_from(java::parse_time("now")?).unwrap_or(0);
@@ -190,10 +190,10 @@ async fn send(call: Call) -> Result<()> {
         (property::KEYS, call.get("key")),
         (property::TAGS, call.get("tags")),
     ];
-    let mut producer = Producer::new(call.admin.clone(), "rocketctl_producer");
-    let body = call.need("body").as_bytes();
+    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_producer");
+    let body = call.require("body").as_bytes();
     let (id, sent) = producer.send_to(&queue, &address, &named, body).await?;
-    let mut listing = Listing::new(&SENT);
+    let mut listing = MqadminTable::new(&SENT);
     listing.row([
         json!(queue.broker_name),
         json!(sent.stored.queue_id),
@@ -203,15 +203,15 @@ async fn send(call: Call) -> Result<()> {
     call.show(&listing)
 }
 
-async fn to_broker(call: Call) -> Result<()> {
-    let topic = call.need("brokerName");
+async fn to_broker(call: CommandContext) -> Result<()> {
+    let topic = call.require("brokerName");
     let body = filled(call.number("messageSize")?.unwrap_or(128));
-    let mut producer = Producer::new(call.admin.clone(), "PID_SMSC");
+    let mut producer = MqadminProducer::new(call.admin.clone(), "PID_SMSC");
     // The first message opens the connection, so its time is not shown.
     producer.send(topic, &filled(16)).await?;
     for _ in 0..call.number("count")?.unwrap_or(50_u32) {
         let began = Instant::now();
-        let (queue, id, Sent { status, stored }) = producer.send(topic, &body).await?;
+        let (queue, id, SendResult { status, stored }) = producer.send(topic, &body).await?;
         say!(
             "rt={}ms, SendResult=SendResult [sendStatus={status}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}, recallHandle=null]",
             began.elapsed().as_millis(),
@@ -223,13 +223,13 @@ async fn to_broker(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn round_trips(call: Call) -> Result<()> {
+async fn round_trips(call: CommandContext) -> Result<()> {
     const COLUMNS: &str = "%-32s  %-4s  %-20s    %s";
-    let topic = call.need("topic");
+    let topic = call.require("topic");
     let amount = call.number("amount")?.unwrap_or(100_u32);
     let body = filled(call.number("size")?.unwrap_or(128));
-    let queues = queues_to_write(&call.admin, topic).await?;
-    let mut producer = Producer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
+    let queues = writable_queues(&call.admin, topic).await?;
+    let mut producer = MqadminProducer::new(call.admin.clone(), "rocketctl_checkMsgSendRT");
     let titles = ["#Broker Name", "#QID", "#Send Result", "#RT"].map(|title| json!(title));
     say!("{}", java::format(COLUMNS, &titles));
     let mut spent = 0.0;

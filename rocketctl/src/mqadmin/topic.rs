@@ -8,16 +8,18 @@ use protocol::body::{
 };
 use serde_json::json;
 
-use super::java::{self, Layout, Listing};
-use super::{BROKER, CLUSTER, Call, Command, ROUTE_OF, TOPIC, flag, needed, value};
-use crate::admin::{MASTER_ID, reachable, route};
+use super::java::{self, MqadminTable, TableLayout};
+use super::{
+    BROKER, CLUSTER, CommandContext, MqadminCommand, ROUTE_OF, TOPIC, flag, required, value,
+};
+use crate::admin::{MASTER_ID, route, select_broker_addr};
 use crate::message::allocate;
 
 /// The namespace of the name servers' key-value table with the number of queues of ordered topics.
 const ORDER_CONFIG: &str = "ORDER_TOPIC_CONFIG";
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "updateTopic",
         "Creates a topic, or changes it",
         &[
@@ -47,13 +49,13 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "updateTopicList",
         "Creates or changes the topics of a file",
         &[
             BROKER,
             CLUSTER,
-            needed(
+            required(
                 'f',
                 "filename",
                 "A JSON array of objects with topicName, readQueueNums, writeQueueNums, perm …",
@@ -62,43 +64,43 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update_list(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::does(
+    MqadminCommand::action(
         "deleteTopic",
         "Deletes a topic from brokers and name servers, with its messages",
-        &[TOPIC, needed('c', "clusterName", "Its cluster")],
+        &[TOPIC, required('c', "clusterName", "Its cluster")],
         |call| Box::pin(delete(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "updateTopicPerm",
         "Changes who may read and write a topic",
         &[
             BROKER,
             CLUSTER,
             TOPIC,
-            needed('p', "perm", "2 write, 4 read, 6 both"),
+            required('p', "perm", "2 write, 4 read, 6 both"),
         ],
         |call| Box::pin(update_perm(call)),
     )
     .one_of(&["brokerAddr", "clusterName"]),
-    Command::shows(
+    MqadminCommand::query(
         "topicRoute",
         "Where a topic lives: its queues and brokers",
         &[TOPIC, flag('l', "list", "As a table")],
         |call| Box::pin(show_route(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "topicStatus",
         "First and last offset of each queue, and the time of the last message",
         &[TOPIC, ROUTE_OF],
         |call| Box::pin(status(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "topicClusterList",
         "The clusters that have a topic",
         &[TOPIC],
         |call| Box::pin(clusters(call)),
     ),
-    Command::shows(
+    MqadminCommand::query(
         "topicList",
         "Every topic the name servers know",
         &[flag(
@@ -108,39 +110,42 @@ pub(super) const COMMANDS: &[Command] = &[
         )],
         |call| Box::pin(list(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "allocateMQ",
         "How the queues of a topic would be shared among consumers",
-        &[TOPIC, needed('i', "ipList", "The consumers, parted by ','")],
-        |call| Box::pin(share(call)),
+        &[
+            TOPIC,
+            required('i', "ipList", "The consumers, parted by ','"),
+        ],
+        |call| Box::pin(allocate_queues(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "updateOrderConf",
         "Shows or changes how many queues an ordered topic has on which broker",
         &[
             TOPIC,
             value('v', "orderConf", "brokerName:queues;brokerName:queues"),
-            needed('m', "method", "get, put or delete"),
+            required('m', "method", "get, put or delete"),
         ],
         |call| Box::pin(order(call)),
     ),
 ];
 
-async fn update(call: Call) -> Result<()> {
+async fn update(call: CommandContext) -> Result<()> {
     let masters = call.masters("brokerAddr", "clusterName").await?;
     let unit = |long, bit| {
-        if call.truth(long) == Some(true) {
+        if call.parse_bool(long) == Some(true) {
             bit
         } else {
             0
         }
     };
     let topic = TopicConfig {
-        topic_name: call.need("topic").to_owned(),
+        topic_name: call.require("topic").to_owned(),
         read_queue_nums: call.number("readQueueNums")?.unwrap_or(8),
         write_queue_nums: call.number("writeQueueNums")?.unwrap_or(8),
         perm: call.number("perm")?.unwrap_or(PERM_READ | PERM_WRITE),
-        order: call.truth("order") == Some(true),
+        order: call.parse_bool("order") == Some(true),
         topic_sys_flag: unit("unit", 1) | unit("hasUnitSub", 2),
         ..TopicConfig::default()
     };
@@ -222,9 +227,9 @@ pub(super) fn read_list<T: serde::de::DeserializeOwned>(file: &str) -> Result<Ve
     Ok(list)
 }
 
-async fn update_list(call: Call) -> Result<()> {
+async fn update_list(call: CommandContext) -> Result<()> {
     let topics = CreateTopicListRequestBody {
-        topic_config_list: read_list(call.need("filename"))?,
+        topic_config_list: read_list(call.require("filename"))?,
     };
     for address in call.masters("brokerAddr", "clusterName").await? {
         call.admin.create_topics(&address, &topics).await?;
@@ -235,7 +240,11 @@ async fn update_list(call: Call) -> Result<()> {
 
 /// Deletes a topic from the brokers, and then from the name servers. In the other order, brokers would register the topic
 /// again.
-pub(super) async fn delete_everywhere(call: &Call, cluster: &str, topic: &str) -> Result<()> {
+pub(super) async fn delete_everywhere(
+    call: &CommandContext,
+    cluster: &str,
+    topic: &str,
+) -> Result<()> {
     for address in crate::admin::masters_of(&call.admin, Some(cluster))
         .await?
         .values()
@@ -248,16 +257,16 @@ pub(super) async fn delete_everywhere(call: &Call, cluster: &str, topic: &str) -
         .await?)
 }
 
-async fn delete(call: Call) -> Result<()> {
-    let (topic, cluster) = (call.need("topic"), call.need("clusterName"));
+async fn delete(call: CommandContext) -> Result<()> {
+    let (topic, cluster) = (call.require("topic"), call.require("clusterName"));
     delete_everywhere(&call, cluster, topic).await?;
     say!("delete topic [{topic}] from cluster [{cluster}] success.");
     say!("delete topic [{topic}] from NameServer success.");
     Ok(())
 }
 
-async fn update_perm(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn update_perm(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let perm: i32 = call.number("perm")?.unwrap_or_default();
     let route = route(&call.admin, topic).await?;
     let broker = call.get("brokerAddr");
@@ -301,7 +310,7 @@ async fn update_perm(call: Call) -> Result<()> {
     Ok(())
 }
 
-const ROUTE: Layout = Layout {
+const ROUTE: TableLayout = TableLayout {
     heading: "%-45s %-32s %-50s %-10s %-11s %-5s",
     row: "%-45s %-32s %-50s %-10s %-11s %-5s",
     columns: &[
@@ -314,12 +323,12 @@ const ROUTE: Layout = Layout {
     ],
 };
 
-async fn show_route(call: Call) -> Result<()> {
-    let route = route(&call.admin, call.need("topic")).await?;
+async fn show_route(call: CommandContext) -> Result<()> {
+    let route = route(&call.admin, call.require("topic")).await?;
     if !call.has("list") {
         return call.output.print(&route);
     }
-    let mut listing = Listing::new(&ROUTE);
+    let mut listing = MqadminTable::new(&ROUTE);
     let (mut read, mut write) = (0, 0);
     let mut brokers: Vec<_> = route.broker_datas.iter().collect();
     brokers.sort_by_key(|broker| &broker.broker_name);
@@ -362,7 +371,7 @@ async fn show_route(call: Call) -> Result<()> {
     })
 }
 
-const STATUS: Layout = Layout {
+const STATUS: TableLayout = TableLayout {
     heading: "%-32s  %-4s  %-20s  %-20s    %s",
     row: "%-32.32s  %-4d  %-20d  %-20d    %s",
     columns: &[
@@ -374,10 +383,10 @@ const STATUS: Layout = Layout {
     ],
 };
 
-async fn status(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn status(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let route = route(&call.admin, call.get("cluster").unwrap_or(topic)).await?;
-    let mut listing = Listing::new(&STATUS);
+    let mut listing = MqadminTable::new(&STATUS);
     let mut tps = 0.0;
     let mut names: Vec<&str> = route
         .broker_datas
@@ -385,7 +394,10 @@ async fn status(call: Call) -> Result<()> {
         .map(|b| b.broker_name.as_str())
         .collect();
     names.sort_unstable();
-    for address in names.iter().filter_map(|name| reachable(&route, name)) {
+    for address in names
+        .iter()
+        .filter_map(|name| select_broker_addr(&route, name))
+    {
         let stats = call.admin.topic_stats(&address, topic).await?;
         tps += stats.topic_put_tps.unwrap_or_default();
         for (queue, offset) in stats.offset_table.iter() {
@@ -417,14 +429,14 @@ fn clusters_of(route: &TopicRouteData) -> BTreeSet<&str> {
         .collect()
 }
 
-async fn clusters(call: Call) -> Result<()> {
-    let route = route(&call.admin, call.need("topic")).await?;
+async fn clusters(call: CommandContext) -> Result<()> {
+    let route = route(&call.admin, call.require("topic")).await?;
     let names = clusters_of(&route);
     call.output
         .show(&names, || names.iter().for_each(|name| say!("{name}")))
 }
 
-const USED: Layout = Layout {
+const USED: TableLayout = TableLayout {
     heading: "%-20s  %-48s  %-48s",
     row: "%-20.20s  %-64.64s  %-64.64s",
     columns: &[
@@ -436,14 +448,14 @@ const USED: Layout = Layout {
 
 /// The consumer groups that have consumed a topic.
 pub(super) async fn groups_of(
-    call: &Call,
+    call: &CommandContext,
     route: &TopicRouteData,
     topic: &str,
 ) -> Result<BTreeSet<String>> {
     let broker = route
         .broker_datas
         .iter()
-        .find_map(|broker| reachable(route, &broker.broker_name));
+        .find_map(|broker| select_broker_addr(route, &broker.broker_name));
     Ok(match broker {
         Some(address) => {
             call.admin
@@ -456,19 +468,19 @@ pub(super) async fn groups_of(
 }
 
 /// Whether a topic contains retries or dead letters of a group.
-pub(super) fn is_for_retries(topic: &str) -> bool {
+pub(super) fn is_retry_or_dlq(topic: &str) -> bool {
     topic.starts_with("%RETRY%") || topic.starts_with("%DLQ%")
 }
 
-async fn list(call: Call) -> Result<()> {
+async fn list(call: CommandContext) -> Result<()> {
     let topics = call.admin.topic_list().await?.topic_list;
     if !call.has("clusterModel") {
         return call
             .output
             .show(&topics, || topics.iter().for_each(|topic| say!("{topic}")));
     }
-    let mut listing = Listing::new(&USED);
-    for topic in topics.iter().filter(|topic| !is_for_retries(topic)) {
+    let mut listing = MqadminTable::new(&USED);
+    for topic in topics.iter().filter(|topic| !is_retry_or_dlq(topic)) {
         // The topic may have been deleted meanwhile.
         let route = call.admin.topic_route(topic).await?.unwrap_or_default();
         let cluster = clusters_of(&route)
@@ -486,8 +498,8 @@ async fn list(call: Call) -> Result<()> {
     call.show(&listing)
 }
 
-async fn share(call: Call) -> Result<()> {
-    let topic = call.need("topic");
+async fn allocate_queues(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
     let route = route(&call.admin, topic).await?;
     let readable = route
         .queue_datas
@@ -499,7 +511,11 @@ async fn share(call: Call) -> Result<()> {
         })
         .collect();
     queues.sort();
-    let members: BTreeSet<String> = call.need("ipList").split(',').map(str::to_owned).collect();
+    let members: BTreeSet<String> = call
+        .require("ipList")
+        .split(',')
+        .map(str::to_owned)
+        .collect();
     let shares: BTreeMap<&String, &[MessageQueue]> = members
         .iter()
         .map(|member| (member, allocate(&queues, &members, member)))
@@ -508,9 +524,9 @@ async fn share(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn order(call: Call) -> Result<()> {
-    let topic = call.need("topic");
-    match call.need("method") {
+async fn order(call: CommandContext) -> Result<()> {
+    let topic = call.require("topic");
+    match call.require("method") {
         "get" => {
             let found = call.admin.get_kv(ORDER_CONFIG, topic).await?;
             let found = found.with_context(|| format!("{topic} has no orderConf"))?;

@@ -5,35 +5,35 @@ use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
 use super::accounts::brokers;
-use super::java::{Layout, Listing};
-use super::{BROKER, CLUSTER, Call, Command, Opt, needed, value};
+use super::java::{MqadminTable, TableLayout};
+use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, OptionSpec, required, value};
 
 /// Slaves get the change, too: those of the original have users of their own.
-const EVERY_BROKER: Opt = value('c', "clusterName", "Every broker of this cluster");
-const USER: Opt = needed('u', "username", "Name of the user");
-const TYPE: Opt = value('t', "userType", "Super, or Normal (the default)");
-const SUBJECT: Opt = needed('s', "subject", "User:name");
-const FROM: Opt = needed(
+const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
+const USER: OptionSpec = required('u', "username", "Name of the user");
+const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");
+const SUBJECT: OptionSpec = required('s', "subject", "User:name");
+const FROM: OptionSpec = required(
     'f',
     "fromBroker",
     "Broker from which they are copied, host:port",
 );
-const TO: Opt = needed('t', "toBroker", "Broker that gets them, host:port");
-const PERMISSIONS: &[Opt] = &[
+const TO: OptionSpec = required('t', "toBroker", "Broker that gets them, host:port");
+const PERMISSIONS: &[OptionSpec] = &[
     BROKER,
     EVERY_BROKER,
     SUBJECT,
-    needed(
+    required(
         'r',
         "resources",
         "Topic:name, Group:name, Cluster:name or *, separated by commas; a name may end with *",
     ),
-    needed(
+    required(
         'a',
         "actions",
         "All, Pub, Sub, Create, Update, Delete, Get, List, separated by commas",
     ),
-    needed('d', "decision", "Allow or Deny"),
+    required('d', "decision", "Allow or Deny"),
     value(
         'i',
         "sourceIp",
@@ -42,21 +42,21 @@ const PERMISSIONS: &[Opt] = &[
 ];
 const ONE_OF: &[&str] = &["brokerAddr", "clusterName"];
 
-pub(super) const COMMANDS: &[Command] = &[
-    Command::does(
+pub(super) const COMMANDS: &[MqadminCommand] = &[
+    MqadminCommand::action(
         "createUser",
         "Creates a user",
         &[
             BROKER,
             EVERY_BROKER,
             USER,
-            needed('p', "password", "The user's password"),
+            required('p', "password", "The user's password"),
             TYPE,
         ],
         |call| Box::pin(create_user(call)),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "updateUser",
         "Changes password, type or status of a user",
         &[
@@ -70,21 +70,21 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(update_user(call)),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "deleteUser",
         "Deletes a user with all permissions",
         &[BROKER, EVERY_BROKER, USER],
         |call| Box::pin(delete_user(call)),
     )
     .one_of(ONE_OF),
-    Command::shows(
+    MqadminCommand::query(
         "getUser",
         "Shows a user",
         &[BROKER, CLUSTER, USER],
         |call| Box::pin(get_user(call)),
     )
     .one_of(ONE_OF),
-    Command::shows(
+    MqadminCommand::query(
         "listUser",
         "Shows all users",
         &[
@@ -95,7 +95,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(list_users(call)),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "copyUser",
         "Copies users from one broker to another",
         &[
@@ -105,21 +105,21 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         |call| Box::pin(copy_users(call)),
     ),
-    Command::does(
+    MqadminCommand::action(
         "createAcl",
         "Gives a user a permission",
         PERMISSIONS,
         |call| Box::pin(grant(call, "create")),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "updateAcl",
         "Changes a permission of a user",
         PERMISSIONS,
         |call| Box::pin(grant(call, "update")),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "deleteAcl",
         "Deletes permissions of a user",
         &[
@@ -131,14 +131,14 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(revoke(call)),
     )
     .one_of(ONE_OF),
-    Command::shows(
+    MqadminCommand::query(
         "getAcl",
         "Shows the permissions of a user",
         &[BROKER, CLUSTER, SUBJECT],
         |call| Box::pin(get_acl(call)),
     )
     .one_of(ONE_OF),
-    Command::shows(
+    MqadminCommand::query(
         "listAcl",
         "Shows the permissions of all users",
         &[
@@ -150,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
         |call| Box::pin(list_acls(call)),
     )
     .one_of(ONE_OF),
-    Command::does(
+    MqadminCommand::action(
         "copyAcl",
         "Copies permissions from one broker to another",
         &[
@@ -166,7 +166,7 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
 ];
 
-const USERS: Layout = Layout {
+const USERS: TableLayout = TableLayout {
     heading: "%-16s  %-22s  %-22s  %-22s",
     row: "%-16s  %-22s  %-22s  %-22s",
     columns: &[
@@ -177,7 +177,7 @@ const USERS: Layout = Layout {
     ],
 };
 
-const ACLS: Layout = Layout {
+const ACLS: TableLayout = TableLayout {
     heading: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     row: "%-16s  %-10s  %-22s  %-20s  %-24s  %-10s",
     columns: &[
@@ -198,17 +198,17 @@ fn list(text: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-fn info(call: &Call) -> UserInfo {
+fn info(call: &CommandContext) -> UserInfo {
     let text = |name: &str| call.get(name).map(str::to_owned);
     UserInfo {
-        username: call.need("username").to_owned(),
+        username: call.require("username").to_owned(),
         password: text("password"),
         user_type: text("userType"),
         user_status: None,
     }
 }
 
-async fn create_user(call: Call) -> Result<()> {
+async fn create_user(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin.create_user(&broker, &info(&call)).await?;
         say!("create user to {broker} success.");
@@ -216,7 +216,7 @@ async fn create_user(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn update_user(call: Call) -> Result<()> {
+async fn update_user(call: CommandContext) -> Result<()> {
     let info = UserInfo {
         user_status: call.get("userStatus").map(str::to_owned),
         ..info(&call)
@@ -231,10 +231,10 @@ async fn update_user(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn delete_user(call: Call) -> Result<()> {
+async fn delete_user(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
         call.admin
-            .delete_user(&broker, call.need("username"))
+            .delete_user(&broker, call.require("username"))
             .await?;
         say!("delete user to {broker} success.");
     }
@@ -242,13 +242,13 @@ async fn delete_user(call: Call) -> Result<()> {
 }
 
 /// The broker of the option, or one master of the cluster.
-async fn one_master(call: &Call) -> Result<String> {
+async fn one_master(call: &CommandContext) -> Result<String> {
     let mut masters = call.masters("brokerAddr", "clusterName").await?;
     Ok(masters.swap_remove(0))
 }
 
-fn show_users(call: &Call, users: impl IntoIterator<Item = UserInfo>) -> Result<()> {
-    let mut listing = Listing::new(&USERS);
+fn show_users(call: &CommandContext, users: impl IntoIterator<Item = UserInfo>) -> Result<()> {
+    let mut listing = MqadminTable::new(&USERS);
     for user in users {
         listing.row([
             json!(user.username),
@@ -260,21 +260,21 @@ fn show_users(call: &Call, users: impl IntoIterator<Item = UserInfo>) -> Result<
     call.show(&listing)
 }
 
-async fn get_user(call: Call) -> Result<()> {
+async fn get_user(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
-    let user = call.admin.user(&broker, call.need("username")).await?;
+    let user = call.admin.user(&broker, call.require("username")).await?;
     show_users(&call, user)
 }
 
-async fn list_users(call: Call) -> Result<()> {
+async fn list_users(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = call.get("filter").unwrap_or_default();
     let users = call.admin.users(&broker, filter).await?;
     show_users(&call, users)
 }
 
-async fn copy_users(call: Call) -> Result<()> {
-    let (from, to) = (call.need("fromBroker"), call.need("toBroker"));
+async fn copy_users(call: CommandContext) -> Result<()> {
+    let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
     let wanted = list(call.get("usernames"));
     let mut users = call.admin.users(from, "").await?;
     users.retain(|user| wanted.is_empty() || wanted.contains(&user.username));
@@ -288,16 +288,16 @@ async fn copy_users(call: Call) -> Result<()> {
     Ok(())
 }
 
-async fn grant(call: Call, verb: &str) -> Result<()> {
+async fn grant(call: CommandContext, verb: &str) -> Result<()> {
     let entry = |resource| PolicyEntryInfo {
         resource,
         actions: list(call.get("actions")),
-        decision: call.need("decision").to_owned(),
+        decision: call.require("decision").to_owned(),
         source_ips: list(call.get("sourceIp")),
     };
     let entries = list(call.get("resources")).into_iter().map(entry);
     let acl = AclInfo {
-        subject: Some(call.need("subject").to_owned()),
+        subject: Some(call.require("subject").to_owned()),
         policies: vec![PolicyInfo {
             entries: entries.collect(),
             policy_type: None,
@@ -310,17 +310,17 @@ async fn grant(call: Call, verb: &str) -> Result<()> {
     Ok(())
 }
 
-async fn revoke(call: Call) -> Result<()> {
+async fn revoke(call: CommandContext) -> Result<()> {
     for broker in brokers(&call).await? {
-        let (subject, resource) = (call.need("subject"), call.get("resources"));
+        let (subject, resource) = (call.require("subject"), call.get("resources"));
         call.admin.revoke(&broker, subject, resource).await?;
         say!("delete acl to {broker} success.");
     }
     Ok(())
 }
 
-fn show_acls(call: &Call, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
-    let mut listing = Listing::new(&ACLS);
+fn show_acls(call: &CommandContext, acls: impl IntoIterator<Item = AclInfo>) -> Result<()> {
+    let mut listing = MqadminTable::new(&ACLS);
     for acl in acls {
         for policy in acl.policies {
             for entry in policy.entries {
@@ -347,13 +347,13 @@ fn show_acls(call: &Call, acls: impl IntoIterator<Item = AclInfo>) -> Result<()>
     call.show(&listing)
 }
 
-async fn get_acl(call: Call) -> Result<()> {
+async fn get_acl(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
-    let acl = call.admin.acl(&broker, call.need("subject")).await?;
+    let acl = call.admin.acl(&broker, call.require("subject")).await?;
     show_acls(&call, acl)
 }
 
-async fn list_acls(call: Call) -> Result<()> {
+async fn list_acls(call: CommandContext) -> Result<()> {
     let broker = one_master(&call).await?;
     let filter = |name: &str| call.get(name).unwrap_or_default();
     let acls = call
@@ -362,8 +362,8 @@ async fn list_acls(call: Call) -> Result<()> {
     show_acls(&call, acls.await?)
 }
 
-async fn copy_acls(call: Call) -> Result<()> {
-    let (from, to) = (call.need("fromBroker"), call.need("toBroker"));
+async fn copy_acls(call: CommandContext) -> Result<()> {
+    let (from, to) = (call.require("fromBroker"), call.require("toBroker"));
     let wanted = list(call.get("subjects"));
     for acl in call.admin.acls(from, "", "").await? {
         let subject = acl.subject.clone().unwrap_or_default();

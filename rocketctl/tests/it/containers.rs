@@ -8,8 +8,8 @@ use std::process::Child;
 
 use k8s_openapi::api::core::v1::PodSpec;
 use operator_core::build::{BACKUP, RESTORE, build};
-use operator_core::validate::{Defaults, ValidatedCluster, validate};
-use remoting::signature::Secret;
+use operator_core::validate::{OperatorDefaults, ValidatedCluster, validate};
+use remoting::signature::SigningKey;
 use serde_json::json;
 
 use super::*;
@@ -24,7 +24,7 @@ pub(super) fn validated(spec: &Value) -> ValidatedCluster {
     });
     validate(
         &serde_json::from_value(object).unwrap(),
-        &Defaults::default(),
+        &OperatorDefaults::default(),
     )
     .unwrap()
 }
@@ -45,12 +45,12 @@ fn console_pod(cluster: &ValidatedCluster) -> PodSpec {
     deployment.spec.unwrap().template.spec.unwrap()
 }
 
-fn secret_value(f: &Fixture, secret: &str, key: &str) -> String {
+fn secret_value(f: &LocalClusterFixture, secret: &str, key: &str) -> String {
     fs::read_to_string(f.data().join("default/demo/secrets").join(secret).join(key)).unwrap()
 }
 
 /// The local directory of a volume. One of a Secret has only the keys that the pod selects.
-fn mount(f: &Fixture, pod: &PodSpec, name: &str) -> PathBuf {
+fn mount(f: &LocalClusterFixture, pod: &PodSpec, name: &str) -> PathBuf {
     let volume = pod.volumes.iter().flatten().find(|v| v.name == name);
     let Some(secret) = volume.and_then(|volume| volume.secret.as_ref()) else {
         return f.data().join("default/demo").join(POD).join(name);
@@ -74,7 +74,7 @@ struct ContainerProcess {
 
 impl ContainerProcess {
     /// Starts a container with the Secrets and the data volume of the local cluster.
-    fn start(f: &Fixture, pod: &PodSpec, name: &str) -> Self {
+    fn start(f: &LocalClusterFixture, pod: &PodSpec, name: &str) -> Self {
         let container = pod
             .containers
             .iter()
@@ -130,7 +130,7 @@ impl ContainerProcess {
         let address = self.address;
         let send = || -> std::io::Result<String> {
             let mut stream = TcpStream::connect(address)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             write!(
                 stream,
                 "{request} HTTP/1.0\r\nHost: {address}\r\n{headers}\r\n"
@@ -139,7 +139,7 @@ impl ContainerProcess {
             stream.read_to_string(&mut response)?;
             Ok(response)
         };
-        until(&format!("{expected:?} in response to {request}"), || {
+        wait_until(&format!("{expected:?} in response to {request}"), || {
             assert_eq!(self.child.try_wait().unwrap(), None, "the container exited");
             send().is_ok_and(|response| response.contains(expected))
         });
@@ -158,18 +158,18 @@ fn secure_spec() -> Value {
 }
 
 /// Starts the cluster, sends one message, and stops the cluster.
-fn store_message(f: &Fixture, spec: &Value, body: &str) {
+fn store_message(f: &LocalClusterFixture, spec: &Value, body: &str) {
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["send", "-t", "orders", "-m", body]);
     f.ok(&["down"]);
 }
 
 /// Starts the sidecar and waits for its first backup.
-fn back_up(f: &Fixture, pod: &PodSpec) -> ContainerProcess {
+fn back_up(f: &LocalClusterFixture, pod: &PodSpec) -> ContainerProcess {
     let mut sidecar = ContainerProcess::start(f, pod, BACKUP);
     sidecar.expect("GET /metrics", "", "200 OK");
     let directory = f.folder.path().join("bucket/default").join(POD);
-    until("a backup", || {
+    wait_until("a backup", || {
         !f.ok(&["backup", "list", "--from", directory.to_str().unwrap()])
             .is_empty()
     });
@@ -177,7 +177,7 @@ fn back_up(f: &Fixture, pod: &PodSpec) -> ContainerProcess {
 }
 
 /// Fills an empty volume with the init container, and returns the messages that it has then.
-fn restore(f: &Fixture, spec: &Value) -> Vec<String> {
+fn restore(f: &LocalClusterFixture, spec: &Value) -> Vec<String> {
     let pod = broker_pod(spec);
     fs::remove_dir_all(mount(f, &pod, "data")).unwrap();
     assert!(
@@ -193,12 +193,13 @@ fn restore(f: &Fixture, spec: &Value) -> Vec<String> {
 
 #[test]
 fn backup_and_restore_containers_work_with_users_and_tls() {
-    let (f, spec) = (Fixture::new(), secure_spec());
+    let (f, spec) = (LocalClusterFixture::new(), secure_spec());
     store_message(&f, &spec, "saved");
     let mut sidecar = back_up(&f, &broker_pod(&spec));
     let path = "/backups/monday?id=1";
     sidecar.expect(&format!("PUT {path}"), "", "401 Unauthorized");
-    let signature = Secret::new(&secret_value(&f, "demo-rocketmq-internal", "password")).sign(path);
+    let signature =
+        SigningKey::new(&secret_value(&f, "demo-rocketmq-internal", "password")).sign(path);
     sidecar.expect(
         &format!("PUT {path}"),
         &format!("Authorization: {signature}\r\n"),
@@ -210,7 +211,7 @@ fn backup_and_restore_containers_work_with_users_and_tls() {
 
 #[test]
 fn console_container_works_with_users_and_tls() {
-    let (f, mut spec) = (Fixture::new(), secure_spec());
+    let (f, mut spec) = (LocalClusterFixture::new(), secure_spec());
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "invoices"]);
     let proxy = json!({"userHeader": "X-User", "addresses": ["127.0.0.1"]});
@@ -234,7 +235,7 @@ fn console_container_works_with_users_and_tls() {
 
 #[test]
 fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
-    let (f, spec) = (Fixture::new(), json!({"mode": "single-master"}));
+    let (f, spec) = (LocalClusterFixture::new(), json!({"mode": "single-master"}));
     let pod = broker_pod(&spec);
     store_message(&f, &spec, "old");
     drop(back_up(&f, &pod));
@@ -248,7 +249,7 @@ fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
 
 #[test]
 fn console_container_trusts_both_authorities_while_the_secret_changes() {
-    let (f, mut spec) = (Fixture::new(), secure_spec());
+    let (f, mut spec) = (LocalClusterFixture::new(), secure_spec());
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "invoices"]);
     let directory = f.data().join("default/demo/secrets/next");

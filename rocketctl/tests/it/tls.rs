@@ -1,23 +1,23 @@
 //! A local cluster moves from one TLS Secret to another.
 
-use operator_core::security::{self, AUTHORITY, Data};
+use operator_core::security::{self, CA_CERTIFICATE, SecretData};
 use serde_json::json;
 
 use super::*;
 
 /// The content of a TLS Secret with a new authority.
-pub(super) fn certificate() -> Data {
+pub(super) fn certificate() -> SecretData {
     let cluster = containers::validated(&json!({"mode": "single-master"}));
     let now = jiff::Timestamp::now().as_second();
-    security::certificate(
+    security::issue_certificate(
         &cluster,
-        &security::authority(&cluster.name, now).unwrap(),
+        &security::generate_ca(&cluster.name, now).unwrap(),
         now,
     )
     .unwrap()
 }
 
-fn manifest(f: &Fixture, secret: Option<&str>, data: &Data) -> PathBuf {
+fn manifest(f: &LocalClusterFixture, secret: Option<&str>, data: &SecretData) -> PathBuf {
     let tls = json!({"mode": "Enforcing", "requireClientCertificates": true, "secretName": secret});
     let spec = json!({
         "mode": "2m-2s-async", "nameServer": {"replicas": 1}, "broker": {"groups": 1},
@@ -32,12 +32,12 @@ fn manifest(f: &Fixture, secret: Option<&str>, data: &Data) -> PathBuf {
 
 #[test]
 fn tls_stays_enforced_while_the_secret_changes() {
-    let f = Fixture::new();
-    f.up(&manifest(&f, None, &Data::new()), &[]);
+    let f = LocalClusterFixture::new();
+    f.up(&manifest(&f, None, &SecretData::new()), &[]);
     f.ok(&["send", "-t", "orders", "-m", "kept"]);
 
     let mut mismatched = certificate();
-    mismatched.extend(certificate().remove_entry(AUTHORITY));
+    mismatched.extend(certificate().remove_entry(CA_CERTIFICATE));
     let file = manifest(&f, Some("first"), &mismatched);
     let error = f.fails(1, &["up", "-d", "-f", file.to_str().unwrap()]);
     assert!(
@@ -45,7 +45,7 @@ fn tls_stays_enforced_while_the_secret_changes() {
         "{error}"
     );
 
-    let (name_servers, without_tls) = (f.name_servers(), Fixture::new());
+    let (name_servers, without_tls) = (f.name_servers(), LocalClusterFixture::new());
     for secret in [Some("first"), Some("second"), None] {
         let file = manifest(&f, secret, &certificate());
         std::thread::scope(|scope| {
@@ -60,7 +60,7 @@ fn tls_stays_enforced_while_the_secret_changes() {
     // The authority of an earlier Secret is no longer in use.
     let old = f.data().join("default/demo/secrets/second");
     let current = f.data().join("default/demo/secrets/demo-rocketmq-tls");
-    std::fs::copy(current.join(AUTHORITY), old.join(AUTHORITY)).unwrap();
+    std::fs::copy(current.join(CA_CERTIFICATE), old.join(CA_CERTIFICATE)).unwrap();
     f.ok(&["topic", "list", "--tls-folder", current.to_str().unwrap()]);
     f.fails(1, &["topic", "list", "--tls-folder", old.to_str().unwrap()]);
 }

@@ -2,7 +2,7 @@
 //! once, so the figures are those of the operator and of Kubernetes. `run.sh` starts the API server.
 
 #[cfg(target_os = "linux")]
-mod bare;
+mod baseline;
 #[cfg(target_os = "linux")]
 mod nodes;
 #[cfg(target_os = "linux")]
@@ -13,7 +13,7 @@ mod servers;
 #[cfg(target_os = "linux")]
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    rows::run(clap::Parser::parse()).await
+    measurements::run(clap::Parser::parse()).await
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -23,4 +23,4 @@ fn main() {
 }
 
 #[cfg(target_os = "linux")]
-mod rows;
+mod measurements;

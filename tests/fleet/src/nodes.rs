@@ -20,20 +20,20 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use crate::servers::{Server, Servers};
+use crate::servers::{FakeServer, FakeServers};
 
 /// Enough for the masters and slaves of a group to run on different nodes.
 const NODES: usize = 4;
 /// Less than a third of the time after which Kubernetes takes a node for lost.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Pods that start or stop at the same time.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// First address of the pods; `run.sh` makes this network local.
 const FIRST_POD: u32 = u32::from_be_bytes([10, 244, 0, 1]);
 
-pub(crate) struct Nodes {
+pub(crate) struct FakeNodes {
     client: Client,
-    servers: Arc<Servers>,
+    servers: Arc<FakeServers>,
     /// Time until a new pod is ready.
     start: Duration,
     /// The addresses of the pods, by uid.
@@ -42,7 +42,7 @@ pub(crate) struct Nodes {
 }
 
 /// Registers the nodes, and runs their pods until the program ends.
-pub(crate) async fn run(client: Client, servers: Arc<Servers>, start: Duration) -> Result<()> {
+pub(crate) async fn run(client: Client, servers: Arc<FakeServers>, start: Duration) -> Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     for number in 0..NODES {
         let name = format!("simulated-{number}");
@@ -60,22 +60,22 @@ pub(crate) async fn run(client: Client, servers: Arc<Servers>, start: Duration) 
             .patch_status(&name, &PatchParams::default(), &Patch::Merge(status))
             .await?;
     }
-    tokio::spawn(live(client.clone()));
-    let this = Arc::new(Nodes {
+    tokio::spawn(renew_leases(client.clone()));
+    let this = Arc::new(FakeNodes {
         client,
         servers,
         start,
         pods: Mutex::default(),
-        slots: Semaphore::new(AT_ONCE),
+        slots: Semaphore::new(CONCURRENCY),
     });
     tokio::spawn(this.watch());
     Ok(())
 }
 
 /// Renews the Leases of all nodes.
-async fn live(client: Client) {
+async fn renew_leases(client: Client) {
     let leases: Api<Lease> = Api::namespaced(client, "kube-node-lease");
-    let mut tick = tokio::time::interval(SIGN_OF_LIFE);
+    let mut tick = tokio::time::interval(HEARTBEAT_INTERVAL);
     loop {
         tick.tick().await;
         for number in 0..NODES {
@@ -92,7 +92,7 @@ async fn live(client: Client) {
     }
 }
 
-impl Nodes {
+impl FakeNodes {
     async fn watch(self: Arc<Self>) {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let mut events = pin!(watcher::watcher(pods, watcher::Config::default()));
@@ -104,7 +104,7 @@ impl Nodes {
                         let Ok(_slot) = this.slots.acquire().await else {
                             return;
                         };
-                        if let Err(error) = this.see(&pod).await {
+                        if let Err(error) = this.sync_pod(&pod).await {
                             eprintln!("{}: {error:#}", pod.name_any());
                         }
                     });
@@ -117,14 +117,14 @@ impl Nodes {
     }
 
     /// Does what the kubelet would do after this change.
-    async fn see(&self, pod: &Pod) -> Result<()> {
+    async fn sync_pod(&self, pod: &Pod) -> Result<()> {
         let (Some(uid), Some(namespace)) = (pod.uid(), pod.namespace()) else {
             return Ok(());
         };
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &namespace);
         let spec = pod.spec.as_ref();
         if spec.is_none_or(|spec| spec.node_name.is_none()) {
-            return place(&pods, pod).await;
+            return schedule(&pods, pod).await;
         }
         if pod.metadata.deletion_timestamp.is_some() {
             let address = self.pods.lock().remove(&uid);
@@ -155,7 +155,7 @@ impl Nodes {
     }
 
     /// The server in this pod. It starts with the pod's file in the first ConfigMap.
-    async fn server(&self, pod: &Pod, namespace: &str) -> Result<Server> {
+    async fn server(&self, pod: &Pod, namespace: &str) -> Result<FakeServer> {
         let name = pod.name_any();
         let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
         let map = volumes
@@ -186,7 +186,7 @@ impl Nodes {
             registered = ip.map(|ip| format!("{ip}:{}", crate::servers::BROKER_PORT));
         }
         let cluster = pod.labels().get(LABEL_CLUSTER).cloned().unwrap_or_default();
-        Ok(Server {
+        Ok(FakeServer {
             cluster: (namespace.to_owned(), cluster),
             file,
             values,
@@ -196,7 +196,7 @@ impl Nodes {
 }
 
 /// Gives a pod to a node, as the scheduler does. Its volumes are not looked at.
-async fn place(pods: &Api<Pod>, pod: &Pod) -> Result<()> {
+async fn schedule(pods: &Api<Pod>, pod: &Pod) -> Result<()> {
     let name = pod.name_any();
     let ordinal = name.rsplit('-').next().and_then(|o| o.parse().ok());
     let node = format!("simulated-{}", ordinal.unwrap_or(0) % NODES);

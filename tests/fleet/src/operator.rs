@@ -8,9 +8,9 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 use bench::process;
 
-use crate::rows::Args;
+use crate::measurements::Args;
 
-pub(crate) struct Operator {
+pub(crate) struct OperatorProcess {
     child: Child,
     /// Where the API server writes one line for each request of the operator.
     requests: PathBuf,
@@ -18,14 +18,14 @@ pub(crate) struct Operator {
 
 /// What the operator has used since its start.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Used {
+pub(crate) struct ResourceUsage {
     pub(crate) at: Instant,
     pub(crate) cpu_seconds: f64,
     pub(crate) requests: usize,
     pub(crate) writes: usize,
 }
 
-impl Operator {
+impl OperatorProcess {
     pub(crate) fn start(args: &Args) -> Result<Self> {
         let log = fs::File::create(&args.log)?;
         let child = Command::new(&args.operator)
@@ -46,14 +46,14 @@ impl Operator {
     }
 
     /// Fails if the process has ended.
-    pub(crate) fn used(&mut self) -> Result<Used> {
+    pub(crate) fn usage(&mut self) -> Result<ResourceUsage> {
         if let Some(status) = self.child.try_wait()? {
             anyhow::bail!("the operator ended with {status}");
         }
         let text = fs::read_to_string(&self.requests).unwrap_or_default();
         let lines = || text.lines().filter(|line| !line.contains("/leases/"));
         let reads = ["get", "list", "watch"].map(|verb| format!("\"verb\":\"{verb}\""));
-        Ok(Used {
+        Ok(ResourceUsage {
             at: Instant::now(),
             cpu_seconds: process::cpu_seconds(self.child.id())?,
             requests: lines().count(),
@@ -77,7 +77,7 @@ impl Operator {
     }
 }
 
-impl Drop for Operator {
+impl Drop for OperatorProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

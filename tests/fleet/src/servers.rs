@@ -14,7 +14,7 @@ use protocol::body::{
     TopicConfigSerializeWrapper,
 };
 use protocol::{RemotingCommand, request_code, response_code};
-use remoting::{Connection, Request, ServerConfig, Service};
+use remoting::{Connection, RemotingService, RequestView, ServerConfig};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +27,7 @@ const TOPIC: &str = "orders";
 
 /// A pod that runs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Server {
+pub(crate) struct FakeServer {
     /// Namespace and name of the RocketCluster.
     pub(crate) cluster: (String, String),
     /// The file with which it started.
@@ -39,10 +39,10 @@ pub(crate) struct Server {
 
 /// All pods that run, by address.
 #[derive(Default)]
-pub(crate) struct Servers(Mutex<BTreeMap<IpAddr, Server>>);
+pub(crate) struct FakeServers(Mutex<BTreeMap<IpAddr, FakeServer>>);
 
-impl Servers {
-    pub(crate) fn start(&self, ip: IpAddr, server: Server) {
+impl FakeServers {
+    pub(crate) fn start(&self, ip: IpAddr, server: FakeServer) {
         self.0.lock().insert(ip, server);
     }
 
@@ -51,7 +51,7 @@ impl Servers {
     }
 
     /// The brokers that the name servers of this cluster list.
-    fn listed(&self, cluster: &(String, String)) -> ClusterInfo {
+    fn cluster_info(&self, cluster: &(String, String)) -> ClusterInfo {
         let mut info = ClusterInfo::default();
         for server in self.0.lock().values().filter(|s| s.cluster == *cluster) {
             let value = |key| server.values.get(key).cloned().unwrap_or_default();
@@ -73,9 +73,9 @@ impl Servers {
     }
 
     /// What a master reports of its slaves, or a slave of itself.
-    fn replication(&self, of: &Server) -> HARuntimeInfo {
+    fn replication(&self, of: &FakeServer) -> HARuntimeInfo {
         let name = of.values.get("brokerName");
-        let is_slave = |server: &Server| {
+        let is_slave = |server: &FakeServer| {
             server
                 .values
                 .get("brokerRole")
@@ -107,7 +107,7 @@ impl Servers {
         }
     }
 
-    fn answer(&self, ip: IpAddr, request: &RemotingCommand) -> Option<RemotingCommand> {
+    fn respond(&self, ip: IpAddr, request: &RemotingCommand) -> Option<RemotingCommand> {
         let server = self.0.lock().get(&ip).cloned()?;
         let done = RemotingCommand::response(response_code::SUCCESS);
         let hash = config_hash(server.file.as_bytes());
@@ -117,7 +117,9 @@ impl Servers {
         };
         Some(match request.code {
             request_code::GET_NAMESRV_CONFIG => done.with_body(told(&server.values)),
-            request_code::GET_BROKER_CLUSTER_INFO => done.json_body(&self.listed(&server.cluster)),
+            request_code::GET_BROKER_CLUSTER_INFO => {
+                done.json_body(&self.cluster_info(&server.cluster))
+            }
             request_code::GET_BROKER_CONFIG => done
                 .with_ext("version", "{}")
                 .with_ext("configHash", hash.clone())
@@ -138,20 +140,20 @@ impl Servers {
     }
 }
 
-struct Answers(Arc<Servers>);
+struct FakeServerService(Arc<FakeServers>);
 
-impl Service for Answers {
-    type Local = ();
+impl RemotingService for FakeServerService {
+    type ConnectionState = ();
 
     fn request(
         &self,
         connection: &Arc<Connection>,
         (): &mut (),
-        request: Request<'_>,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
         let command = request.to_command();
-        match self.0.answer(connection.local().ip(), &command) {
+        match self.0.respond(connection.local().ip(), &command) {
             Some(answer) => answer.reply_to(&command).encode(out),
             // The pod is gone.
             None => connection.close(),
@@ -160,12 +162,12 @@ impl Service for Answers {
 }
 
 /// Answers until the program ends.
-pub(crate) async fn serve(servers: Arc<Servers>) -> Result<()> {
+pub(crate) async fn serve(servers: Arc<FakeServers>) -> Result<()> {
     for port in [NAME_SERVER_PORT, BROKER_PORT] {
         let listener = TcpListener::bind(("0.0.0.0", port))
             .await
             .with_context(|| format!("port {port}"))?;
-        let answers = Arc::new(Answers(servers.clone()));
+        let answers = Arc::new(FakeServerService(servers.clone()));
         let config = ServerConfig {
             max_connections: 100_000,
             ..ServerConfig::default()

@@ -21,14 +21,14 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 /// Bytes that are read at a time. This is small, so that a limited rate is smooth.
-const PIECE: usize = 16 * 1024;
+const CHUNK_SIZE: usize = 16 * 1024;
 /// Limit of the bytes of one direction that are in the proxy. More stay in the sender's socket.
-const MOST_ON_THE_WAY: usize = 4 * 1024 * 1024;
+const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The faults of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Faults {
+pub struct NetworkFaults {
     /// Delay of each byte.
     pub delay: Duration,
     /// Limit of the rate; 0 means no limit.
@@ -49,15 +49,15 @@ pub enum Direction {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Orders {
-    to_server: Faults,
-    to_client: Faults,
+struct FaultConfig {
+    to_server: NetworkFaults,
+    to_client: NetworkFaults,
     /// Incremented to close all connections that exist already.
     generation: u64,
 }
 
-impl Orders {
-    fn of(&self, direction: Direction) -> Faults {
+impl FaultConfig {
+    fn of(&self, direction: Direction) -> NetworkFaults {
         match direction {
             Direction::ToServer => self.to_server,
             Direction::ToClient => self.to_client,
@@ -66,7 +66,7 @@ impl Orders {
 }
 
 #[derive(Debug, Default)]
-struct Counters {
+struct ProxyCounters {
     connections: AtomicU64,
     to_server: AtomicU64,
     to_client: AtomicU64,
@@ -74,20 +74,20 @@ struct Counters {
 
 /// A proxy for one server. Dropping it stops it.
 #[derive(Debug)]
-pub struct Proxy {
+pub struct FaultProxy {
     address: SocketAddr,
-    orders: watch::Sender<Orders>,
-    counters: Arc<Counters>,
+    orders: watch::Sender<FaultConfig>,
+    counters: Arc<ProxyCounters>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Proxy {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Proxy {
+impl FaultProxy {
     /// Listens on a free port of `host` and forwards to `server`.
     pub async fn start(host: IpAddr, server: SocketAddr) -> io::Result<Self> {
         Self::start_at(SocketAddr::new(host, 0), server).await
@@ -97,8 +97,8 @@ impl Proxy {
     pub async fn start_at(address: SocketAddr, server: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
-        let orders = watch::Sender::new(Orders::default());
-        let counters = Arc::new(Counters::default());
+        let orders = watch::Sender::new(FaultConfig::default());
+        let counters = Arc::new(ProxyCounters::default());
         let task = tokio::spawn(accept(
             listener,
             server,
@@ -119,7 +119,7 @@ impl Proxy {
     }
 
     /// Replaces the faults of one direction, also for open connections.
-    pub fn set(&self, direction: Direction, faults: Faults) {
+    pub fn set(&self, direction: Direction, faults: NetworkFaults) {
         self.orders.send_modify(|orders| match direction {
             Direction::ToServer => orders.to_server = faults,
             Direction::ToClient => orders.to_client = faults,
@@ -127,7 +127,7 @@ impl Proxy {
     }
 
     /// The same for both directions.
-    pub fn set_both(&self, faults: Faults) {
+    pub fn set_both(&self, faults: NetworkFaults) {
         self.orders.send_modify(|orders| {
             orders.to_server = faults;
             orders.to_client = faults;
@@ -136,15 +136,15 @@ impl Proxy {
 
     /// From now on nothing arrives on either side, and connections stay open.
     pub fn partition(&self) {
-        self.set_both(Faults {
+        self.set_both(NetworkFaults {
             hold: true,
-            ..Faults::default()
+            ..NetworkFaults::default()
         });
     }
 
     /// Removes all faults; held data arrives.
     pub fn heal(&self) {
-        self.set_both(Faults::default());
+        self.set_both(NetworkFaults::default());
     }
 
     /// Closes all connections with a reset. New ones are accepted.
@@ -158,7 +158,7 @@ impl Proxy {
     }
 
     /// Number of bytes that have arrived in this direction.
-    pub fn passed(&self, direction: Direction) -> u64 {
+    pub fn forwarded_bytes(&self, direction: Direction) -> u64 {
         match direction {
             Direction::ToServer => self.counters.to_server.load(Ordering::Relaxed),
             Direction::ToClient => self.counters.to_client.load(Ordering::Relaxed),
@@ -169,8 +169,8 @@ impl Proxy {
 async fn accept(
     listener: TcpListener,
     server: SocketAddr,
-    orders: watch::Receiver<Orders>,
-    counters: Arc<Counters>,
+    orders: watch::Receiver<FaultConfig>,
+    counters: Arc<ProxyCounters>,
 ) {
     let mut open = JoinSet::new();
     loop {
@@ -179,7 +179,7 @@ async fn accept(
                 let Ok((client, _)) = accepted else { continue };
                 counters.connections.fetch_add(1, Ordering::Relaxed);
                 let (orders, counters) = (orders.clone(), Arc::clone(&counters));
-                open.spawn(async move { pass(client, server, orders, &counters).await });
+                open.spawn(async move { forward_connection(client, server, orders, &counters).await });
             }
             Some(_) = open.join_next() => {}
         }
@@ -187,11 +187,11 @@ async fn accept(
 }
 
 /// Forwards one connection until one side closes it, or the test does.
-async fn pass(
+async fn forward_connection(
     client: TcpStream,
     server: SocketAddr,
-    mut orders: watch::Receiver<Orders>,
-    counters: &Counters,
+    mut orders: watch::Receiver<FaultConfig>,
+    counters: &ProxyCounters,
 ) {
     let generation = orders.borrow().generation;
     let connect = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server));
@@ -216,8 +216,8 @@ async fn pass(
         }
     };
     tokio::select! {
-        () = carry(&mut of_client, &mut to_server, there, Direction::ToServer, &counters.to_server) => {}
-        () = carry(&mut of_server, &mut to_client, back, Direction::ToClient, &counters.to_client) => {}
+        () = forward_direction(&mut of_client, &mut to_server, there, Direction::ToServer, &counters.to_server) => {}
+        () = forward_direction(&mut of_server, &mut to_client, back, Direction::ToClient, &counters.to_client) => {}
         () = ended => {}
     }
 }
@@ -242,10 +242,10 @@ impl Throttle {
 }
 
 /// Forwards one direction of one connection.
-async fn carry(
+async fn forward_direction(
     from: &mut OwnedReadHalf,
     to: &mut OwnedWriteHalf,
-    mut orders: watch::Receiver<Orders>,
+    mut orders: watch::Receiver<FaultConfig>,
     direction: Direction,
     passed: &AtomicU64,
 ) {
@@ -254,7 +254,7 @@ async fn carry(
     let mut open = true;
     let mut gone: u64 = 0;
     let mut throttle = Throttle(Instant::now());
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; CHUNK_SIZE];
     loop {
         let faults = orders.borrow_and_update().of(direction);
         let left = faults.tear_after.map(|limit| limit.saturating_sub(gone));
@@ -267,7 +267,7 @@ async fn carry(
             .map(|(read_at, _)| *read_at + faults.delay);
         tokio::select! {
             changed = orders.changed() => if changed.is_err() { return },
-            read = from.read(&mut piece), if open && waiting < MOST_ON_THE_WAY => match read {
+            read = from.read(&mut piece), if open && waiting < MAX_IN_FLIGHT_BYTES => match read {
                 Ok(n) if n > 0 => {
                     on_the_way.push_back((Instant::now(), piece[..n].to_vec()));
                     waiting += n;
@@ -315,7 +315,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
 
     /// A server that returns what it gets, with a proxy in front and an open connection.
-    async fn echo() -> (Proxy, TcpStream) {
+    async fn echo() -> (FaultProxy, TcpStream) {
         let listener = TcpListener::bind((HOST, 0)).await.unwrap();
         let server = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -326,12 +326,12 @@ mod tests {
                 });
             }
         });
-        let proxy = Proxy::start(HOST, server).await.unwrap();
+        let proxy = FaultProxy::start(HOST, server).await.unwrap();
         let stream = TcpStream::connect(proxy.address()).await.unwrap();
         (proxy, stream)
     }
 
-    async fn say(stream: &mut TcpStream, text: &[u8]) -> io::Result<Vec<u8>> {
+    async fn round_trip(stream: &mut TcpStream, text: &[u8]) -> io::Result<Vec<u8>> {
         stream.write_all(text).await?;
         let mut back = vec![0; text.len()];
         let read = tokio::time::timeout(LIMIT, stream.read_exact(&mut back));
@@ -352,8 +352,8 @@ mod tests {
         assert_eq!(
             (
                 proxy.connections(),
-                proxy.passed(Direction::ToServer),
-                proxy.passed(Direction::ToClient)
+                proxy.forwarded_bytes(Direction::ToServer),
+                proxy.forwarded_bytes(Direction::ToClient)
             ),
             (1, 100_000, 100_000)
         );
@@ -365,9 +365,9 @@ mod tests {
         let delay = Duration::from_millis(60);
         proxy.set(
             Direction::ToServer,
-            Faults {
+            NetworkFaults {
                 delay,
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         let begun = Instant::now();
@@ -386,13 +386,16 @@ mod tests {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,
-            Faults {
+            NetworkFaults {
                 bytes_per_second: 200_000,
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         let begun = Instant::now();
-        assert_eq!(say(&mut stream, &[1; 40_000]).await.unwrap().len(), 40_000);
+        assert_eq!(
+            round_trip(&mut stream, &[1; 40_000]).await.unwrap().len(),
+            40_000
+        );
         let took = begun.elapsed();
         assert!(took >= Duration::from_millis(150), "{took:?}");
     }
@@ -400,19 +403,19 @@ mod tests {
     #[tokio::test]
     async fn what_is_held_arrives_when_it_is_healed() {
         let (proxy, mut stream) = echo().await;
-        say(&mut stream, b"before").await.unwrap();
+        round_trip(&mut stream, b"before").await.unwrap();
         proxy.set(
             Direction::ToClient,
-            Faults {
+            NetworkFaults {
                 hold: true,
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         stream.write_all(b"held").await.unwrap();
         let mut back = [0; 4];
         let read = tokio::time::timeout(Duration::from_millis(50), stream.read_exact(&mut back));
         assert!(read.await.is_err());
-        assert_eq!(proxy.passed(Direction::ToServer), 10);
+        assert_eq!(proxy.forwarded_bytes(Direction::ToServer), 10);
         proxy.heal();
         stream.read_exact(&mut back).await.unwrap();
         assert_eq!(&back, b"held");
@@ -423,9 +426,9 @@ mod tests {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,
-            Faults {
+            NetworkFaults {
                 tear_after: Some(5),
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
         stream.write_all(b"1234567890").await.unwrap();
@@ -433,10 +436,10 @@ mod tests {
         // After a reset, the data before it may arrive or not, but nothing behind it.
         let _ = stream.read_to_end(&mut back).await;
         assert!(b"12345".starts_with(&back), "{back:?}");
-        assert_eq!(proxy.passed(Direction::ToClient), 5);
+        assert_eq!(proxy.forwarded_bytes(Direction::ToClient), 5);
         proxy.heal();
         let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
-        say(&mut stream, b"again").await.unwrap();
+        round_trip(&mut stream, b"again").await.unwrap();
         proxy.drop_connections();
         assert!(stream.read_u8().await.is_err());
     }
@@ -447,16 +450,16 @@ mod tests {
         let (proxy, mut stream) = echo().await;
         proxy.set(
             Direction::ToClient,
-            Faults {
+            NetworkFaults {
                 tear_after: Some(15),
                 // With this rate the five bytes are still in the proxy.
                 bytes_per_second: 50,
-                ..Faults::default()
+                ..NetworkFaults::default()
             },
         );
-        say(&mut stream, b"0123456789").await.unwrap();
+        round_trip(&mut stream, b"0123456789").await.unwrap();
         stream.write_all(b"1234567890").await.unwrap();
-        while proxy.passed(Direction::ToServer) < 20 {
+        while proxy.forwarded_bytes(Direction::ToServer) < 20 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 
 /// Lowest and highest value of each part of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Range {
+enum AddressRange {
     V4([(u16, u16); 4]),
     V6([(u16, u16); 8]),
 }
 
 /// A set of addresses. An empty text matches none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Addresses {
+pub struct AddressWhitelist {
     all: bool,
-    ranges: Vec<Range>,
+    ranges: Vec<AddressRange>,
 }
 
-impl Addresses {
+impl AddressWhitelist {
     /// Reads a text; `None` if it is not valid.
     pub fn read(text: &str) -> Option<Self> {
         let mut found = Self::default();
@@ -26,7 +26,7 @@ impl Addresses {
                 "" => {}
                 "*" => found.all = true,
                 part => {
-                    for one in without_braces(part)? {
+                    for one in expand_braces(part)? {
                         found.ranges.push(range(&one)?);
                     }
                 }
@@ -36,15 +36,17 @@ impl Addresses {
     }
 
     /// Whether the address is in the set.
-    pub fn contain(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         fn within(parts: &[u16], ranges: &[(u16, u16)]) -> bool {
             let mut both = parts.iter().zip(ranges);
             both.all(|(part, (low, high))| (low..=high).contains(&part))
         }
         self.all
             || self.ranges.iter().any(|range| match (range, address) {
-                (Range::V4(ranges), IpAddr::V4(ip)) => within(&ip.octets().map(u16::from), ranges),
-                (Range::V6(ranges), IpAddr::V6(ip)) => within(&ip.segments(), ranges),
+                (AddressRange::V4(ranges), IpAddr::V4(ip)) => {
+                    within(&ip.octets().map(u16::from), ranges)
+                }
+                (AddressRange::V6(ranges), IpAddr::V6(ip)) => within(&ip.segments(), ranges),
                 _ => false,
             })
     }
@@ -64,7 +66,7 @@ fn outside_of_braces(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// `10.0.0.{1,2}` means `10.0.0.1` and `10.0.0.2`.
-fn without_braces(text: &str) -> Option<Vec<String>> {
+fn expand_braces(text: &str) -> Option<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else {
         return Some(vec![text.to_owned()]);
     };
@@ -74,16 +76,16 @@ fn without_braces(text: &str) -> Option<Vec<String>> {
     (!after.contains('{')).then(|| choices.map(|c| format!("{before}{c}{after}")).collect())
 }
 
-fn range(text: &str) -> Option<Range> {
+fn range(text: &str) -> Option<AddressRange> {
     if let Ok(ip) = text.parse() {
         return Some(match ip {
-            IpAddr::V4(ip) => Range::V4(ip.octets().map(|part| (part.into(), part.into()))),
-            IpAddr::V6(ip) => Range::V6(ip.segments().map(|part| (part, part))),
+            IpAddr::V4(ip) => AddressRange::V4(ip.octets().map(|part| (part.into(), part.into()))),
+            IpAddr::V6(ip) => AddressRange::V6(ip.segments().map(|part| (part, part))),
         });
     }
     match text.contains(':') {
-        true => parts(text, ':', 16, u16::MAX).map(Range::V6),
-        false => parts(text, '.', 10, u8::MAX.into()).map(Range::V4),
+        true => parts(text, ':', 16, u16::MAX).map(AddressRange::V6),
+        false => parts(text, '.', 10, u8::MAX.into()).map(AddressRange::V4),
     }
 }
 
@@ -137,13 +139,16 @@ mod tests {
             ("fd00:0:0:0:0:0:1-3:*", "fd00::1:9 fd00::3:0", "fd00::4:0"),
             ("fd00:0:0:0:0:0:0:{a,b}", "fd00::b", "fd00::c"),
         ] {
-            let read = Addresses::read(text).unwrap();
+            let read = AddressWhitelist::read(text).unwrap();
             let all = |list: &'static str| list.split(' ').filter(|t| !t.is_empty());
             for address in all(inside) {
-                assert!(read.contain(address.parse().unwrap()), "{text}: {address}");
+                assert!(read.contains(address.parse().unwrap()), "{text}: {address}");
             }
             for address in all(outside) {
-                assert!(!read.contain(address.parse().unwrap()), "{text}: {address}");
+                assert!(
+                    !read.contains(address.parse().unwrap()),
+                    "{text}: {address}"
+                );
             }
         }
         for text in [
@@ -155,7 +160,7 @@ mod tests {
             "1.2.3.4.*",
             "10.0.0.{1,2}{3}",
         ] {
-            assert_eq!(Addresses::read(text), None, "{text}");
+            assert_eq!(AddressWhitelist::read(text), None, "{text}");
         }
     }
 }

@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 
 /// A set of actions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Actions(u8);
+pub struct ActionSet(u8);
 
-impl Actions {
+impl ActionSet {
     /// Nothing.
     pub const NONE: Self = Self(0);
     /// Send messages.
@@ -43,7 +43,7 @@ impl Actions {
     }
 
     /// Whether the two sets have an action in common.
-    pub const fn meets(self, other: Self) -> bool {
+    pub const fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
@@ -55,7 +55,7 @@ impl Actions {
 
 /// Something that a request concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ResourceType {
     /// A topic.
     Topic,
     /// A consumer group.
@@ -67,20 +67,20 @@ pub enum Kind {
 /// A topic or group that a request names, and what the request does with it. The permission for one of the actions is
 /// enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Resource<'a> {
+pub struct AclResource<'a> {
     /// Topic or group.
-    pub kind: Kind,
+    pub kind: ResourceType,
     /// Its name.
     pub name: Cow<'a, str>,
     /// What the request does.
-    pub actions: Actions,
+    pub actions: ActionSet,
 }
 
 /// What a request needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted<'a> {
+pub struct AccessRequest<'a> {
     /// Everything that it names.
-    pub resources: SmallVec<[Resource<'a>; 2]>,
+    pub resources: SmallVec<[AclResource<'a>; 2]>,
     /// With the accounts of `plain_acl.yml`, only administrators may send it.
     pub administers: bool,
     /// With the users of 5.3, only super users may send it.
@@ -89,7 +89,7 @@ pub struct Wanted<'a> {
 
 /// Why a request is refused. The text is for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
+pub enum AccessDenied {
     /// It has no user.
     #[error(
         "access control is on, and the request is not signed: give the client an access key and a secret key"
@@ -127,7 +127,7 @@ pub enum Denied {
 
 /// Numbers of refused requests, for metrics.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct DenialCounters {
     /// Without a user, or with an unknown one.
     pub unsigned: AtomicU64,
     /// With a wrong signature.
@@ -136,15 +136,16 @@ pub struct Refusals {
     pub permission: AtomicU64,
 }
 
-impl Refusals {
+impl DenialCounters {
     /// Counts a refusal.
-    pub fn count(&self, denied: &Denied) {
+    pub fn count(&self, denied: &AccessDenied) {
         let counter = match denied {
-            Denied::Unsigned | Denied::Unknown(_) | Denied::NoUser(_) | Denied::Disabled(_) => {
-                &self.unsigned
-            }
-            Denied::Signature(_) => &self.signature,
-            Denied::Permission { .. } | Denied::Forbidden { .. } => &self.permission,
+            AccessDenied::Unsigned
+            | AccessDenied::Unknown(_)
+            | AccessDenied::NoUser(_)
+            | AccessDenied::Disabled(_) => &self.unsigned,
+            AccessDenied::Signature(_) => &self.signature,
+            AccessDenied::Permission { .. } | AccessDenied::Forbidden { .. } => &self.permission,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }

@@ -11,22 +11,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use protocol::body::DataVersion;
-use remoting::signature::Secret;
-use remoting::stamp::Stamp;
+use remoting::fingerprint::FileFingerprint;
+use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 
-use super::address::Addresses;
-use super::{Actions, Denied, Kind, Refusals, Resource, Wanted};
+use super::address::AddressWhitelist;
+use super::{AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType};
 use crate::config_file;
 
 /// The file with the accounts.
-const FILE: &str = "plain_acl.yml";
+const ACL_FILE: &str = "plain_acl.yml";
 /// The folder with further files.
-const FOLDER: &str = "acl";
+const ACL_DIR: &str = "acl";
 /// A file in that folder that belongs to the original's tools.
-const OF_THE_TOOLS: &str = "tools.yml";
-/// Folders in [`FOLDER`] are read up to this depth, so that a link to a parent has an end.
+const TOOLS_ACL_FILE: &str = "tools.yml";
+/// Folders in [`ACL_DIR`] are read up to this depth, so that a link to a parent has an end.
 const MAX_DEPTH: usize = 8;
 /// Names and secrets are longer than this, as in the original.
 const TOO_SHORT: usize = 6;
@@ -36,7 +36,7 @@ const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 /// Why a file cannot be used. The text never has a secret.
 #[derive(Debug, thiserror::Error)]
 #[error("{}{}: {reason}", .path.display(), .line.map_or_else(String::new, |line| format!(":{line}")))]
-pub struct Error {
+pub struct PlainAclError {
     path: PathBuf,
     line: Option<u64>,
     reason: String,
@@ -45,16 +45,16 @@ pub struct Error {
 /// A file as it is written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct File<A> {
+struct PlainAclFile<A> {
     #[serde(skip_serializing_if = "Option::is_none")]
     global_white_remote_addresses: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     accounts: Option<Vec<A>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    data_version: Option<Vec<Version>>,
+    data_version: Option<Vec<AclFileVersion>>,
 }
 
-impl<A> Default for File<A> {
+impl<A> Default for PlainAclFile<A> {
     fn default() -> Self {
         Self {
             global_white_remote_addresses: None,
@@ -67,7 +67,7 @@ impl<A> Default for File<A> {
 /// The version of a file. The original writes only these two fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Version {
+struct AclFileVersion {
     counter: i64,
     timestamp: i64,
 }
@@ -109,7 +109,7 @@ impl std::fmt::Debug for PlainAccessConfig {
 
 /// A change that the tools ask for.
 #[derive(Clone, Debug)]
-pub enum Edit {
+pub enum PlainAclEdit {
     /// Creates an account, or changes the given fields of one.
     Account(PlainAccessConfig),
     /// Deletes the account with this name.
@@ -119,14 +119,14 @@ pub enum Edit {
 }
 
 /// Which messages a user may send and receive.
-fn permission(text: &str) -> Option<Actions> {
-    let mut all = Actions::default();
+fn permission(text: &str) -> Option<ActionSet> {
+    let mut all = ActionSet::default();
     for word in text.split('|') {
         all = all.or(match word.trim() {
-            "PUB" => Actions::PUB,
-            "SUB" => Actions::SUB,
-            "ANY" => Actions::PUB.or(Actions::SUB),
-            "DENY" | "" => Actions::default(),
+            "PUB" => ActionSet::PUB,
+            "SUB" => ActionSet::SUB,
+            "ANY" => ActionSet::PUB.or(ActionSet::SUB),
+            "DENY" | "" => ActionSet::default(),
             _ => return None,
         });
     }
@@ -135,12 +135,12 @@ fn permission(text: &str) -> Option<Actions> {
 
 /// The permissions of a user for topics, or for groups.
 #[derive(Debug, Default)]
-struct Permissions {
-    of: HashMap<Box<str>, Actions>,
-    default: Actions,
+struct ResourcePermissions {
+    of: HashMap<Box<str>, ActionSet>,
+    default: ActionSet,
 }
 
-impl Permissions {
+impl ResourcePermissions {
     fn read(default: Option<&String>, listed: Option<&Vec<String>>) -> Result<Self, String> {
         let expected = "expected DENY, PUB, SUB or PUB|SUB";
         let default = default.map_or("", String::as_str);
@@ -161,26 +161,29 @@ impl Permissions {
         Ok(read)
     }
 
-    fn allow(&self, name: &str, needed: Actions) -> bool {
-        self.of.get(name).unwrap_or(&self.default).meets(needed)
+    fn allow(&self, name: &str, needed: ActionSet) -> bool {
+        self.of
+            .get(name)
+            .unwrap_or(&self.default)
+            .intersects(needed)
     }
 }
 
 const RETRY: &str = crate::topic::RETRY_GROUP_TOPIC_PREFIX;
 
 #[derive(Debug)]
-struct Account {
-    secret: Secret,
-    white: Addresses,
+struct PlainAccount {
+    secret: SigningKey,
+    white: AddressWhitelist,
     admin: bool,
     /// An administrator with permissions of their own has only these for messages, as in 4.9.
     limited: bool,
-    topics: Permissions,
-    groups: Permissions,
+    topics: ResourcePermissions,
+    groups: ResourcePermissions,
     file: PathBuf,
 }
 
-impl Account {
+impl PlainAccount {
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, String> {
         let key = &config.access_key;
         if key.len() <= TOO_SHORT {
@@ -196,18 +199,18 @@ impl Account {
         }
         let white = config.white_remote_address.as_deref().unwrap_or_default();
         Ok(Self {
-            secret: Secret::new(secret),
-            white: Addresses::read(white).ok_or_else(|| format!("{white} is no address"))?,
+            secret: SigningKey::new(secret),
+            white: AddressWhitelist::read(white).ok_or_else(|| format!("{white} is no address"))?,
             admin: config.admin == Some(true),
             limited: [&config.topic_perms, &config.group_perms]
                 .into_iter()
                 .flatten()
                 .any(|listed| !listed.is_empty()),
-            topics: Permissions::read(
+            topics: ResourcePermissions::read(
                 config.default_topic_perm.as_ref(),
                 config.topic_perms.as_ref(),
             )?,
-            groups: Permissions::read(
+            groups: ResourcePermissions::read(
                 config.default_group_perm.as_ref(),
                 config.group_perms.as_ref(),
             )?,
@@ -215,53 +218,57 @@ impl Account {
         })
     }
 
-    fn allows(&self, resource: &Resource<'_>) -> bool {
-        let messages = Actions::PUB.or(Actions::SUB);
-        if self.admin && !self.limited || !resource.actions.meets(messages) {
+    fn allows(&self, resource: &AclResource<'_>) -> bool {
+        let messages = ActionSet::PUB.or(ActionSet::SUB);
+        if self.admin && !self.limited || !resource.actions.intersects(messages) {
             return true;
         }
         match resource.kind {
-            Kind::Topic if resource.name == TRACE_TOPIC && resource.actions == Actions::PUB => true,
-            Kind::Topic => self.topics.allow(&resource.name, resource.actions),
-            Kind::Group => self.groups.allow(&resource.name, resource.actions),
-            Kind::Cluster => true,
+            ResourceType::Topic
+                if resource.name == TRACE_TOPIC && resource.actions == ActionSet::PUB =>
+            {
+                true
+            }
+            ResourceType::Topic => self.topics.allow(&resource.name, resource.actions),
+            ResourceType::Group => self.groups.allow(&resource.name, resource.actions),
+            ResourceType::Cluster => true,
         }
     }
 }
 
 /// All accounts of all files.
 #[derive(Debug, Default)]
-pub struct Accounts {
+pub struct PlainAccountTable {
     generation: u64,
-    white: Vec<Addresses>,
-    of: HashMap<Box<str>, Account>,
-    versions: Vec<(PathBuf, Version)>,
+    white: Vec<AddressWhitelist>,
+    of: HashMap<Box<str>, PlainAccount>,
+    versions: Vec<(PathBuf, AclFileVersion)>,
 }
 
-impl Accounts {
+impl PlainAccountTable {
     /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it needs; both are called
     /// only if the decision depends on them.
-    pub fn decide<'a>(
+    pub fn authorize<'a>(
         &self,
         from: IpAddr,
         access_key: Option<&str>,
-        is_signed: impl FnOnce(&Secret) -> bool,
-        wanted: impl FnOnce() -> Wanted<'a>,
-    ) -> Result<(), Denied> {
-        if self.white.iter().any(|white| white.contain(from)) {
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+        wanted: impl FnOnce() -> AccessRequest<'a>,
+    ) -> Result<(), AccessDenied> {
+        if self.white.iter().any(|white| white.contains(from)) {
             return Ok(());
         }
         let user = access_key.filter(|key| !key.is_empty());
-        let user = user.ok_or(Denied::Unsigned)?;
+        let user = user.ok_or(AccessDenied::Unsigned)?;
         let account = self.of.get(user);
-        let account = account.ok_or_else(|| Denied::Unknown(user.to_owned()))?;
-        if account.white.contain(from) {
+        let account = account.ok_or_else(|| AccessDenied::Unknown(user.to_owned()))?;
+        if account.white.contains(from) {
             return Ok(());
         }
         if !is_signed(&account.secret) {
-            return Err(Denied::Signature(user.to_owned()));
+            return Err(AccessDenied::Signature(user.to_owned()));
         }
-        let lacks = |missing: String| Denied::Permission {
+        let lacks = |missing: String| AccessDenied::Permission {
             user: user.to_owned(),
             missing,
         };
@@ -273,12 +280,12 @@ impl Accounts {
         }
         let missing = wanted.resources.iter().find(|r| !account.allows(r));
         missing.map_or(Ok(()), |r| {
-            let verb = match r.actions.meets(Actions::PUB) {
+            let verb = match r.actions.intersects(ActionSet::PUB) {
                 true => "PUB",
                 false => "SUB",
             };
             let kind = match r.kind {
-                Kind::Group => "group",
+                ResourceType::Group => "group",
                 _ => "topic",
             };
             Err(lacks(format!("{verb} on the {kind} {}", r.name)))
@@ -300,21 +307,21 @@ impl Accounts {
         self.of.is_empty() && self.white.is_empty()
     }
 
-    fn add(&mut self, path: &Path, text: &str) -> Result<(), Error> {
-        let file: File<Spanned<PlainAccessConfig>> = parse(path, text)?;
-        let refuse = |line, reason| Error {
+    fn add(&mut self, path: &Path, text: &str) -> Result<(), PlainAclError> {
+        let file: PlainAclFile<Spanned<PlainAccessConfig>> = parse(path, text)?;
+        let refuse = |line, reason| PlainAclError {
             path: path.to_owned(),
             line,
             reason,
         };
         for text in file.global_white_remote_addresses.into_iter().flatten() {
-            let read = Addresses::read(&text);
+            let read = AddressWhitelist::read(&text);
             let read = read.ok_or_else(|| refuse(None, format!("{text} is no address")))?;
             self.white.push(read);
         }
         for written in file.accounts.into_iter().flatten() {
             let line = Some(written.referenced.line());
-            let account = Account::read(&written.value, path);
+            let account = PlainAccount::read(&written.value, path);
             let account = account.map_err(|reason| refuse(line, reason))?;
             let key = written.value.access_key.into_boxed_str();
             // The first one counts, as in the original.
@@ -337,16 +344,19 @@ impl Accounts {
 }
 
 /// Reads a file. An error names the line but does not quote it, because it may have a secret.
-fn parse<A: for<'a> Deserialize<'a>>(path: &Path, text: &str) -> Result<File<A>, Error> {
+fn parse<A: for<'a> Deserialize<'a>>(
+    path: &Path,
+    text: &str,
+) -> Result<PlainAclFile<A>, PlainAclError> {
     let is_blank = |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#');
     if text.lines().all(is_blank) {
-        return Ok(File::default());
+        return Ok(PlainAclFile::default());
     }
     let options = serde_saphyr::options! {
         with_snippet: false,
         duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| Error {
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| PlainAclError {
         path: path.to_owned(),
         line: error.location().map(|at| at.line()),
         reason: error
@@ -367,7 +377,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         for path in paths {
             // Kubernetes keeps the files of a mounted Secret in hidden folders, and links to them.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let hidden = name.starts_with('.') || name == OF_THE_TOOLS;
+            let hidden = name.starts_with('.') || name == TOOLS_ACL_FILE;
             let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
             if path.is_dir() && !hidden && depth < MAX_DEPTH {
                 below(&path, depth + 1, found);
@@ -377,13 +387,13 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         }
     }
     let mut found = Vec::new();
-    below(&folder.join(FOLDER), 0, &mut found);
-    found.push(folder.join(FILE));
+    below(&folder.join(ACL_DIR), 0, &mut found);
+    found.push(folder.join(ACL_FILE));
     found
 }
 
 /// The accounts as they are written, to make users of 5.3 of them. Of several with the same name the first one counts.
-pub fn written_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, Error> {
+pub fn raw_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
     let seen = stamps(folder);
     // This checks all values.
     let accounts = load(&seen)?;
@@ -395,7 +405,7 @@ pub fn written_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, Error> 
     let mut found = Vec::new();
     for (path, _) in seen {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let file: File<PlainAccessConfig> = parse(&path, &text)?;
+        let file: PlainAclFile<PlainAccessConfig> = parse(&path, &text)?;
         found.extend(file.accounts.into_iter().flatten());
     }
     let mut names = std::collections::HashSet::new();
@@ -406,23 +416,23 @@ pub fn written_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, Error> 
 /// The accounts in force, and where they come from.
 pub struct PlainAcl {
     folder: PathBuf,
-    accounts: ArcSwap<Accounts>,
+    accounts: ArcSwap<PlainAccountTable>,
     /// The files that were read last. The lock lets only one thread read or write them.
-    seen: Mutex<Vec<(PathBuf, Stamp)>>,
+    seen: Mutex<Vec<(PathBuf, FileFingerprint)>>,
     outdated: AtomicBool,
     /// Refused requests.
-    pub refusals: Refusals,
+    pub refusals: DenialCounters,
 }
 
 impl PlainAcl {
     /// Reads the files in `folder`.
-    pub fn open(folder: &Path) -> Result<Self, Error> {
+    pub fn open(folder: &Path) -> Result<Self, PlainAclError> {
         let seen = stamps(folder);
         let accounts = load(&seen)?;
         if accounts.is_empty() {
             tracing::warn!(
                 "aclEnable=true, but {} has no account: every request is refused",
-                folder.join(FILE).display()
+                folder.join(ACL_FILE).display()
             );
         }
         Ok(Self {
@@ -430,12 +440,12 @@ impl PlainAcl {
             accounts: ArcSwap::from_pointee(accounts),
             seen: Mutex::new(seen),
             outdated: AtomicBool::new(false),
-            refusals: Refusals::default(),
+            refusals: DenialCounters::default(),
         })
     }
 
     /// The accounts in force.
-    pub fn accounts(&self) -> arc_swap::Guard<Arc<Accounts>> {
+    pub fn accounts(&self) -> arc_swap::Guard<Arc<PlainAccountTable>> {
         self.accounts.load()
     }
 
@@ -445,11 +455,11 @@ impl PlainAcl {
     }
 
     /// Reads the files again if one has changed. Blocks.
-    pub fn refresh(&self) -> Result<bool, Error> {
+    pub fn refresh(&self) -> Result<bool, PlainAclError> {
         self.take(&mut self.seen.lock())
     }
 
-    fn take(&self, seen: &mut Vec<(PathBuf, Stamp)>) -> Result<bool, Error> {
+    fn take(&self, seen: &mut Vec<(PathBuf, FileFingerprint)>) -> Result<bool, PlainAclError> {
         let now = stamps(&self.folder);
         if *seen == now {
             return Ok(false);
@@ -476,19 +486,19 @@ impl PlainAcl {
     }
 
     /// Changes a file. Comments in it are lost, as with the original. Blocks.
-    pub fn edit(&self, edit: Edit, now_ms: i64) -> Result<(), String> {
+    pub fn edit(&self, edit: PlainAclEdit, now_ms: i64) -> Result<(), String> {
         let mut seen = self.seen.lock();
         // Nobody else's change may get lost.
         self.take(&mut seen).map_err(|error| error.to_string())?;
-        let main = self.folder.join(FILE);
+        let main = self.folder.join(ACL_FILE);
         let path = {
             let accounts = self.accounts.load();
             let of = |key: &str| accounts.of.get(key).map(|account| account.file.clone());
             match &edit {
-                Edit::Account(config) => of(&config.access_key).unwrap_or(main),
-                Edit::Delete(key) => of(key).ok_or("there is no such account")?,
-                Edit::White(_, None) => main,
-                Edit::White(_, Some(path)) => {
+                PlainAclEdit::Account(config) => of(&config.access_key).unwrap_or(main),
+                PlainAclEdit::Delete(key) => of(key).ok_or("there is no such account")?,
+                PlainAclEdit::White(_, None) => main,
+                PlainAclEdit::White(_, Some(path)) => {
                     let known = accounts.versions.iter().any(|(known, _)| known == path);
                     known
                         .then(|| path.clone())
@@ -502,7 +512,7 @@ impl PlainAcl {
         };
         let text = edited(&path, &text, edit, now_ms)?;
         // The new text is tried before it takes the place of the old one.
-        let check = Accounts::default().add(&path, &text);
+        let check = PlainAccountTable::default().add(&path, &text);
         check.map_err(|error| error.reason)?;
         config_file::write(&path, &text).map_err(|error| error.to_string())?;
         self.take(&mut seen).map_err(|error| error.to_string())?;
@@ -511,19 +521,21 @@ impl PlainAcl {
 }
 
 /// The text of a file after a change.
-fn edited(path: &Path, text: &str, edit: Edit, now_ms: i64) -> Result<String, String> {
-    let mut file: File<PlainAccessConfig> = parse(path, text).map_err(|e| e.to_string())?;
+fn edited(path: &Path, text: &str, edit: PlainAclEdit, now_ms: i64) -> Result<String, String> {
+    let mut file: PlainAclFile<PlainAccessConfig> = parse(path, text).map_err(|e| e.to_string())?;
     let accounts = file.accounts.get_or_insert_default();
     match edit {
-        Edit::Account(new) => match accounts.iter_mut().find(|a| a.access_key == new.access_key) {
-            Some(old) => merge(old, new),
-            None => accounts.push(new),
-        },
-        Edit::Delete(key) => accounts.retain(|account| account.access_key != key),
-        Edit::White(addresses, _) => file.global_white_remote_addresses = Some(addresses),
+        PlainAclEdit::Account(new) => {
+            match accounts.iter_mut().find(|a| a.access_key == new.access_key) {
+                Some(old) => merge(old, new),
+                None => accounts.push(new),
+            }
+        }
+        PlainAclEdit::Delete(key) => accounts.retain(|account| account.access_key != key),
+        PlainAclEdit::White(addresses, _) => file.global_white_remote_addresses = Some(addresses),
     }
     let before = file.data_version.and_then(|all| all.first().copied());
-    file.data_version = Some(vec![Version {
+    file.data_version = Some(vec![AclFileVersion {
         counter: before.unwrap_or_default().counter + 1,
         timestamp: now_ms,
     }]);
@@ -546,16 +558,16 @@ fn merge(old: &mut PlainAccessConfig, new: PlainAccessConfig) {
     take(&mut old.group_perms, new.group_perms);
 }
 
-fn stamps(folder: &Path) -> Vec<(PathBuf, Stamp)> {
-    let stamp = |path: PathBuf| (path.clone(), Stamp::of(&path));
+fn stamps(folder: &Path) -> Vec<(PathBuf, FileFingerprint)> {
+    let stamp = |path: PathBuf| (path.clone(), FileFingerprint::of(&path));
     files(folder).into_iter().map(stamp).collect()
 }
 
-fn load(files: &[(PathBuf, Stamp)]) -> Result<Accounts, Error> {
+fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAccountTable, PlainAclError> {
     static GENERATION: AtomicU64 = AtomicU64::new(1);
-    let mut accounts = Accounts {
+    let mut accounts = PlainAccountTable {
         generation: GENERATION.fetch_add(1, Ordering::Relaxed),
-        ..Accounts::default()
+        ..PlainAccountTable::default()
     };
     for (path, _) in files {
         match std::fs::read_to_string(path) {
@@ -563,7 +575,7 @@ fn load(files: &[(PathBuf, Stamp)]) -> Result<Accounts, Error> {
             // The main file need not exist.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
-                return Err(Error {
+                return Err(PlainAclError {
                     path: path.clone(),
                     line: None,
                     reason: error.to_string(),
@@ -583,29 +595,35 @@ mod tests {
     /// The file of the original's distribution.
     const ORIGINAL: &str = "# comment\nglobalWhiteRemoteAddresses:\n  - 10.10.103.*\n  - 192.168.0.*\n\naccounts:\n  - accessKey: RocketMQ\n    secretKey: 12345678\n    whiteRemoteAddress:\n    admin: false\n    defaultTopicPerm: DENY\n    defaultGroupPerm: SUB\n    topicPerms:\n      - topicA=DENY\n      - topicB=PUB|SUB\n      - topicC=SUB\n    groupPerms:\n      # the group should convert to retry topic\n      - groupA=DENY\n      - groupB=PUB|SUB\n      - groupC=SUB\n\n  - accessKey: rocketmq2\n    secretKey: 12345678\n    whiteRemoteAddress: 192.168.1.*\n    # if it is admin, it could access all resources\n    admin: true\n";
 
-    fn ask(accounts: &Accounts, from: &str, user: &str, signed: bool, wanted: &str) -> String {
+    fn ask(
+        accounts: &PlainAccountTable,
+        from: &str,
+        user: &str,
+        signed: bool,
+        wanted: &str,
+    ) -> String {
         let wanted = wanted.split(' ').filter_map(|text| {
             let (kind, name) = text.split_once(':')?;
             let (kind, actions) = match kind {
-                "pub" => (Kind::Topic, Actions::PUB),
-                "sub" => (Kind::Topic, Actions::SUB),
-                "get" => (Kind::Topic, Actions::GET),
-                _ => (Kind::Group, Actions::SUB),
+                "pub" => (ResourceType::Topic, ActionSet::PUB),
+                "sub" => (ResourceType::Topic, ActionSet::SUB),
+                "get" => (ResourceType::Topic, ActionSet::GET),
+                _ => (ResourceType::Group, ActionSet::SUB),
             };
-            Some(Resource {
+            Some(AclResource {
                 kind,
                 name: name.into(),
                 actions,
             })
         });
-        let wanted = Wanted {
+        let wanted = AccessRequest {
             resources: wanted.collect(),
             administers: wanted_admin(user),
             super_user: false,
         };
         let user = user.trim_end_matches('!');
         let user = (!user.is_empty()).then_some(user);
-        let decided = accounts.decide(from.parse().unwrap(), user, |_| signed, || wanted);
+        let decided = accounts.authorize(from.parse().unwrap(), user, |_| signed, || wanted);
         decided.map_or_else(|denied| denied.to_string(), |()| "yes".to_owned())
     }
 
@@ -616,7 +634,7 @@ mod tests {
 
     #[test]
     fn decisions_are_those_of_the_original() {
-        let mut accounts = Accounts::default();
+        let mut accounts = PlainAccountTable::default();
         accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
         for (from, user, signed, wanted, expected) in [
             ("10.10.103.7", "", false, "pub:topicA", "yes"),
@@ -699,7 +717,7 @@ mod tests {
     #[test]
     fn an_administrator_with_permissions_has_only_these_for_messages() {
         let text = "accounts:\n- {accessKey: limited, secretKey: '1234567', admin: true, topicPerms: [a=PUB]}\n";
-        let mut accounts = Accounts::default();
+        let mut accounts = PlainAccountTable::default();
         accounts.add(Path::new("a.yml"), text).unwrap();
         assert_eq!(
             ask(&accounts, "::1", "limited!", true, "pub:a get:b"),
@@ -744,7 +762,7 @@ mod tests {
                 "a.yml: x is no address",
             ),
         ] {
-            let error = Accounts::default()
+            let error = PlainAccountTable::default()
                 .add(Path::new("a.yml"), text)
                 .unwrap_err();
             let error = error.to_string();
@@ -794,17 +812,19 @@ mod tests {
             default_topic_perm: Some("PUB".to_owned()),
             ..PlainAccessConfig::default()
         };
-        acl.edit(Edit::Account(new("another", Some("0123456"))), 5)
+        acl.edit(PlainAclEdit::Account(new("another", Some("0123456"))), 5)
             .unwrap();
-        acl.edit(Edit::Account(new("RocketMQ", None)), 6).unwrap();
+        acl.edit(PlainAclEdit::Account(new("RocketMQ", None)), 6)
+            .unwrap();
         let asked = ask(&acl.accounts(), "::1", "another", true, "pub:x");
         assert_eq!(asked, "yes");
         let asked = ask(&acl.accounts(), "::1", "RocketMQ", true, "pub:x pub:topicB");
         assert_eq!(asked, "yes", "the other fields stay");
-        acl.edit(Edit::White(vec!["::1".to_owned()], None), 7)
+        acl.edit(PlainAclEdit::White(vec!["::1".to_owned()], None), 7)
             .unwrap();
         assert_eq!(ask(&acl.accounts(), "::1", "", false, "pub:x"), "yes");
-        acl.edit(Edit::Delete("another".to_owned()), 8).unwrap();
+        acl.edit(PlainAclEdit::Delete("another".to_owned()), 8)
+            .unwrap();
         assert_eq!(acl.accounts().len(), 2);
         let (of, version) = acl.versions().remove(0);
         assert_eq!(
@@ -812,21 +832,24 @@ mod tests {
             (path.clone(), 4, 8)
         );
         let text = fs::read_to_string(&path).unwrap();
-        let read: File<PlainAccessConfig> = parse(&path, &text).unwrap();
+        let read: PlainAclFile<PlainAccessConfig> = parse(&path, &text).unwrap();
         assert_eq!(
             read.accounts.unwrap()[0].secret_key.as_deref(),
             Some("12345678")
         );
 
         for (edit, expected) in [
-            (Edit::Delete("nobody".to_owned()), "no such account"),
+            (PlainAclEdit::Delete("nobody".to_owned()), "no such account"),
             (
-                Edit::Account(new("RocketMQ", Some("short"))),
+                PlainAclEdit::Account(new("RocketMQ", Some("short"))),
                 "the secretKey of RocketMQ",
             ),
-            (Edit::White(vec!["x".to_owned()], None), "x is no address"),
             (
-                Edit::White(Vec::new(), Some("/etc/passwd".into())),
+                PlainAclEdit::White(vec!["x".to_owned()], None),
+                "x is no address",
+            ),
+            (
+                PlainAclEdit::White(Vec::new(), Some("/etc/passwd".into())),
                 "no file with accounts",
             ),
         ] {

@@ -9,11 +9,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
-use remoting::signature::Secret;
+use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 
 use super::plain::PlainAccessConfig;
-use super::{Actions, Denied, Kind, Resource, Wanted};
+use super::{AccessDenied, AccessRequest, AclResource, ActionSet, ResourceType};
 
 /// Longest name and longest password.
 const MAX_TEXT_BYTES: usize = 255;
@@ -26,15 +26,15 @@ const SUBJECT: &str = "User:";
 const DEFAULT: &str = "Default";
 const CUSTOM: &str = "Custom";
 
-const ACTIONS: [(&str, Actions); 8] = [
-    ("All", Actions::ALL),
-    ("Pub", Actions::PUB),
-    ("Sub", Actions::SUB),
-    ("Create", Actions::CREATE),
-    ("Update", Actions::UPDATE),
-    ("Delete", Actions::DELETE),
-    ("Get", Actions::GET),
-    ("List", Actions::LIST),
+const ACTIONS: [(&str, ActionSet); 8] = [
+    ("All", ActionSet::ALL),
+    ("Pub", ActionSet::PUB),
+    ("Sub", ActionSet::SUB),
+    ("Create", ActionSet::CREATE),
+    ("Update", ActionSet::UPDATE),
+    ("Delete", ActionSet::DELETE),
+    ("Get", ActionSet::GET),
+    ("List", ActionSet::LIST),
 ];
 
 /// Whether permissions apply to a user.
@@ -200,7 +200,8 @@ impl User {
         match resource {
             None => new.policies.clear(),
             Some(resource) => {
-                let (kind, resource) = (policy_type(kind)?, Pattern::read(resource)?.text());
+                let (kind, resource) =
+                    (policy_type(kind)?, ResourcePattern::read(resource)?.text());
                 for policy in &mut new.policies {
                     if policy.policy_type.as_deref() == Some(kind) {
                         policy.entries.retain(|entry| entry.resource != resource);
@@ -332,18 +333,18 @@ fn policy_type(text: Option<&str>) -> Result<&'static str, String> {
 
 /// The resources of a permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Pattern {
-    Exact(Kind, Box<str>),
-    Prefix(Kind, Box<str>),
+enum ResourcePattern {
+    Exact(ResourceType, Box<str>),
+    Prefix(ResourceType, Box<str>),
     /// All of this kind.
-    Every(Kind),
+    Every(ResourceType),
     /// Resources of every kind.
     All,
     /// A namespace. Requests name none, so it never matches.
     Namespace(Box<str>),
 }
 
-impl Pattern {
+impl ResourcePattern {
     fn read(text: &str) -> Result<Self, String> {
         let text = text.trim();
         if text == "*" {
@@ -356,9 +357,9 @@ impl Pattern {
         };
         let (kind, name) = text.split_once(':').ok_or_else(expected)?;
         let kinds = [
-            ("Topic", Some(Kind::Topic)),
-            ("Group", Some(Kind::Group)),
-            ("Cluster", Some(Kind::Cluster)),
+            ("Topic", Some(ResourceType::Topic)),
+            ("Group", Some(ResourceType::Group)),
+            ("Cluster", Some(ResourceType::Cluster)),
             ("Namespace", None),
         ];
         let (_, kind) = named(kind, &kinds).ok_or_else(expected)?;
@@ -383,7 +384,7 @@ impl Pattern {
         }
     }
 
-    fn covers(&self, resource: &Resource<'_>) -> bool {
+    fn covers(&self, resource: &AclResource<'_>) -> bool {
         match self {
             Self::Exact(kind, name) => *kind == resource.kind && **name == *resource.name,
             Self::Prefix(kind, prefix) => {
@@ -406,27 +407,27 @@ impl Pattern {
     }
 }
 
-fn kind_name(kind: Kind) -> &'static str {
+fn kind_name(kind: ResourceType) -> &'static str {
     match kind {
-        Kind::Topic => "Topic",
-        Kind::Group => "Group",
-        Kind::Cluster => "Cluster",
+        ResourceType::Topic => "Topic",
+        ResourceType::Group => "Group",
+        ResourceType::Cluster => "Cluster",
     }
 }
 
 /// A permission, ready for decisions.
 #[derive(Debug)]
-struct Rule {
-    on: Pattern,
-    actions: Actions,
+struct PolicyRule {
+    on: ResourcePattern,
+    actions: ActionSet,
     sources: Vec<IpNet>,
     allows: bool,
 }
 
 /// Checks a permission. Returns it with upstream's letter case, and ready for decisions.
-fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, Rule), String> {
-    let on = Pattern::read(&entry.resource)?;
-    let mut actions = Actions::NONE;
+fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, PolicyRule), String> {
+    let on = ResourcePattern::read(&entry.resource)?;
+    let mut actions = ActionSet::NONE;
     let mut names = Vec::new();
     for text in &entry.actions {
         let (name, action) = named(text, &ACTIONS).ok_or_else(|| {
@@ -455,7 +456,7 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, Rule), String> {
         resource: on.text(),
         source_ips: entry.source_ips.clone(),
     };
-    let rule = Rule {
+    let rule = PolicyRule {
         on,
         actions,
         sources,
@@ -466,17 +467,17 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, Rule), String> {
 
 /// A user, ready for decisions.
 #[derive(Debug)]
-pub struct Account {
+pub struct CompiledUser {
     /// The row of the table.
     pub user: User,
-    secret: Secret,
+    secret: SigningKey,
     /// The rules in the order in which they decide.
-    custom: Vec<Rule>,
+    custom: Vec<PolicyRule>,
     /// They decide if no custom rule matches.
-    default: Vec<Rule>,
+    default: Vec<PolicyRule>,
 }
 
-impl Account {
+impl CompiledUser {
     /// Prepares a row of the table.
     pub fn new(user: User) -> Self {
         let rules = |kind: &str| {
@@ -498,7 +499,7 @@ impl Account {
             Default::default()
         });
         Self {
-            secret: Secret::new(&user.password),
+            secret: SigningKey::new(&user.password),
             custom,
             default,
             user,
@@ -511,29 +512,33 @@ impl Account {
     }
 
     /// Checks that the user has signed a request and is not disabled.
-    pub fn admit(&self, is_signed: impl FnOnce(&Secret) -> bool) -> Result<(), Denied> {
+    pub fn authenticate(
+        &self,
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+    ) -> Result<(), AccessDenied> {
         let name = || self.user.username.clone();
         if !is_signed(&self.secret) {
-            return Err(Denied::Signature(name()));
+            return Err(AccessDenied::Signature(name()));
         }
         match self.user.user_status {
             UserStatus::Enable => Ok(()),
-            UserStatus::Disable => Err(Denied::Disabled(name())),
+            UserStatus::Disable => Err(AccessDenied::Disabled(name())),
         }
     }
 
     /// Whether the user may do all of this from this address.
-    pub fn may(&self, from: IpAddr, wanted: &Wanted<'_>) -> Result<(), Denied> {
+    pub fn authorize(&self, from: IpAddr, wanted: &AccessRequest<'_>) -> Result<(), AccessDenied> {
         let missing = match wanted {
             _ if self.is_super() => None,
-            Wanted {
+            AccessRequest {
                 super_user: true, ..
             } => Some("only super users may send this request".to_owned()),
-            Wanted { resources, .. } => {
+            AccessRequest { resources, .. } => {
                 let refused = resources.iter().find(|r| !self.allows(from, r));
                 refused.map(|resource| {
                     let actions = ACTIONS[1..].iter();
-                    let actions = actions.filter(|(_, action)| resource.actions.meets(*action));
+                    let actions =
+                        actions.filter(|(_, action)| resource.actions.intersects(*action));
                     let actions: Vec<&str> = actions.map(|(name, _)| *name).collect();
                     let kind = kind_name(resource.kind);
                     format!("{} on {kind}:{}", actions.join(" or "), resource.name)
@@ -541,16 +546,16 @@ impl Account {
             }
         };
         missing.map_or(Ok(()), |missing| {
-            Err(Denied::Forbidden {
+            Err(AccessDenied::Forbidden {
                 user: self.user.username.clone(),
                 missing,
             })
         })
     }
 
-    fn allows(&self, from: IpAddr, resource: &Resource<'_>) -> bool {
-        let decides = |rule: &&Rule| {
-            rule.actions.meets(resource.actions)
+    fn allows(&self, from: IpAddr, resource: &AclResource<'_>) -> bool {
+        let decides = |rule: &&PolicyRule| {
+            rule.actions.intersects(resource.actions)
                 && rule.on.covers(resource)
                 && (rule.sources.is_empty() || rule.sources.iter().any(|net| net.contains(&from)))
         };
@@ -565,7 +570,7 @@ mod tests {
     use super::*;
 
     /// Permissions as `Topic:a Pub,Sub Allow 10.0.0.0/8`; those behind `Default` are of that type.
-    fn account(permissions: &[&str]) -> Result<Account, String> {
+    fn account(permissions: &[&str]) -> Result<CompiledUser, String> {
         let info = UserInfo {
             password: Some("secret".to_owned()),
             username: "u".to_owned(),
@@ -590,25 +595,27 @@ mod tests {
                 policy_type: Some(kind.to_owned()),
             }])?;
         }
-        Ok(Account::new(user))
+        Ok(CompiledUser::new(user))
     }
 
-    fn may(account: &Account, kind: Kind, name: &str, actions: Actions) -> bool {
-        let resource = Resource {
+    fn may(account: &CompiledUser, kind: ResourceType, name: &str, actions: ActionSet) -> bool {
+        let resource = AclResource {
             kind,
             name: name.into(),
             actions,
         };
-        let wanted = Wanted {
+        let wanted = AccessRequest {
             resources: [resource].into_iter().collect(),
-            ..Wanted::default()
+            ..AccessRequest::default()
         };
-        account.may("10.1.2.3".parse().unwrap(), &wanted).is_ok()
+        account
+            .authorize("10.1.2.3".parse().unwrap(), &wanted)
+            .is_ok()
     }
 
     #[test]
     fn the_most_specific_entry_decides_and_denying_before_allowing() {
-        let (publish, subscribe) = (Actions::PUB, Actions::SUB);
+        let (publish, subscribe) = (ActionSet::PUB, ActionSet::SUB);
         for (permissions, name, actions, expected) in [
             (&[][..], "a", publish, false),
             (&["Topic:a pub ALLOW"], "a", publish, true),
@@ -682,7 +689,7 @@ mod tests {
             ),
         ] {
             let account = account(permissions).unwrap();
-            let allowed = may(&account, Kind::Topic, name, actions);
+            let allowed = may(&account, ResourceType::Topic, name, actions);
             assert_eq!(allowed, expected, "{permissions:?} {name}");
         }
     }
@@ -737,14 +744,14 @@ mod tests {
             group_perms: Some(vec!["%RETRY%g=SUB".to_owned()]),
             ..PlainAccessConfig::default()
         };
-        let account = Account::new(User::migrated(&config).unwrap());
+        let account = CompiledUser::new(User::migrated(&config).unwrap());
         for (kind, name, actions, expected) in [
-            (Kind::Topic, "a", Actions::SUB, false),
-            (Kind::Topic, "b", Actions::PUB, true),
-            (Kind::Topic, "c", Actions::SUB, true),
-            (Kind::Topic, "c", Actions::PUB, false),
-            (Kind::Group, "g", Actions::SUB, true),
-            (Kind::Group, "h", Actions::SUB, false),
+            (ResourceType::Topic, "a", ActionSet::SUB, false),
+            (ResourceType::Topic, "b", ActionSet::PUB, true),
+            (ResourceType::Topic, "c", ActionSet::SUB, true),
+            (ResourceType::Topic, "c", ActionSet::PUB, false),
+            (ResourceType::Group, "g", ActionSet::SUB, true),
+            (ResourceType::Group, "h", ActionSet::SUB, false),
         ] {
             assert_eq!(may(&account, kind, name, actions), expected, "{name}");
         }
@@ -752,6 +759,6 @@ mod tests {
             admin: Some(true),
             ..config
         };
-        assert!(Account::new(User::migrated(&admin).unwrap()).is_super());
+        assert!(CompiledUser::new(User::migrated(&admin).unwrap()).is_super());
     }
 }

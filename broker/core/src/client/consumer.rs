@@ -16,29 +16,29 @@ pub struct ConsumerManager {
 
 #[derive(Debug, Default)]
 pub struct ConsumerGroup {
-    state: RwLock<State>,
+    state: RwLock<ConsumerGroupState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ConsumerGroupState {
     consume_type: ConsumeType,
     message_model: MessageModel,
     consume_from_where: ConsumeFromWhere,
-    subscriptions: BTreeMap<String, Subscription>,
-    members: HashMap<u64, Member>,
+    subscriptions: BTreeMap<String, GroupSubscription>,
+    members: HashMap<u64, ConsumerGroupMember>,
     /// Set under the write lock when the last member has left. Whoever still has this group must look it up again.
     removed: bool,
 }
 
 #[derive(Debug)]
-struct Subscription {
+struct GroupSubscription {
     data: Arc<SubscriptionData>,
     /// The connection that sent it.
     from: u64,
 }
 
 #[derive(Debug)]
-struct Member {
+struct ConsumerGroupMember {
     info: ClientChannelInfo,
     /// The version of its subscription for each topic, from its last heartbeat.
     versions: BTreeMap<String, i64>,
@@ -46,7 +46,7 @@ struct Member {
 
 /// What a heartbeat has changed in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Registration {
+pub struct ConsumerRegistration {
     /// There is a new member, or another set of topics. The members must be notified, so that they rebalance (40).
     pub changed: bool,
     pub is_new_member: bool,
@@ -58,7 +58,7 @@ impl ConsumerManager {
     }
 
     /// Adds or updates a member from one group of a heartbeat.
-    pub fn register(&self, data: &ConsumerData, info: ClientChannelInfo) -> Registration {
+    pub fn register(&self, data: &ConsumerData, info: ClientChannelInfo) -> ConsumerRegistration {
         loop {
             let group = match self.group(&data.group_name) {
                 Some(group) => group,
@@ -173,7 +173,11 @@ impl ConsumerManager {
 }
 
 impl ConsumerGroup {
-    fn register(&self, data: &ConsumerData, info: &ClientChannelInfo) -> Option<Registration> {
+    fn register(
+        &self,
+        data: &ConsumerData,
+        info: &ClientChannelInfo,
+    ) -> Option<ConsumerRegistration> {
         let mut state = self.state.write();
         if state.removed {
             return None;
@@ -184,7 +188,7 @@ impl ConsumerGroup {
         let subscriptions_changed =
             state.update_subscriptions(&data.group_name, info, &data.subscription_data_set);
         let versions = data.subscription_data_set.iter();
-        let member = Member {
+        let member = ConsumerGroupMember {
             info: info.clone(),
             versions: versions
                 .map(|data| (data.topic.clone(), data.sub_version))
@@ -194,7 +198,7 @@ impl ConsumerGroup {
         if is_new_member {
             tracing::info!(group = data.group_name, client = %info.client_id, peer = %info.peer, "a consumer joined");
         }
-        Some(Registration {
+        Some(ConsumerRegistration {
             changed: is_new_member || subscriptions_changed,
             is_new_member,
         })
@@ -208,7 +212,7 @@ impl ConsumerGroup {
 
     /// Whether this member's last heartbeat had this version of the subscription. The group's version may be lower, if
     /// it comes from a member whose clock is late.
-    pub fn has_told(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
+    pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
             .members
@@ -282,9 +286,9 @@ impl ConsumerGroup {
     }
 }
 
-impl State {
+impl ConsumerGroupState {
     /// The version of this client's last subscription to the topic, on this connection or an earlier one.
-    fn told_before(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
+    fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
         let same_client = self.members.values().filter(|member| {
             member.info.client_id == info.client_id && member.info.connection <= info.connection
         });
@@ -299,13 +303,13 @@ impl State {
         &self,
         info: &ClientChannelInfo,
         data: &SubscriptionData,
-        known: &Subscription,
+        known: &GroupSubscription,
     ) -> bool {
         let version = data.sub_version;
         if version == known.data.sub_version {
             return false;
         }
-        match self.told_before(info, &data.topic) {
+        match self.last_reported_version(info, &data.topic) {
             Some(before) if before != version => true,
             None if version > known.data.sub_version => true,
             _ => !self.members.contains_key(&known.from),
@@ -327,7 +331,7 @@ impl State {
                 .subscriptions
                 .get(&data.topic)
                 .is_some_and(|known| self.replaces(info, data, known));
-            let new = || Subscription {
+            let new = || GroupSubscription {
                 data: Arc::new(data.clone()),
                 from,
             };
@@ -490,7 +494,9 @@ pub(super) mod tests {
         consumers.register(&data(&[("T", "b", 100)]), client(1, "c1", 0));
         assert_eq!(expression(), "b");
         let group = consumers.group("G").unwrap();
-        assert!(group.has_told(2, "T", 501) && !group.has_told(1, "T", 501));
+        assert!(
+            group.has_reported_version(2, "T", 501) && !group.has_reported_version(1, "T", 501)
+        );
         // The other client only repeats its subscription.
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));
         assert_eq!(expression(), "b");

@@ -1,7 +1,7 @@
 //! Connected producers and consumers by group, and their connections.
 //!
 //! The two managers are tables with connection ids as keys. They never send anything: their functions return *whom to
-//! notify*, and [`Connections`] finds the connections for the ids. So they can be tested without a network and with any
+//! notify*, and [`ClientConnectionTable`] finds the connections for the ids. So they can be tested without a network and with any
 //! clock.
 
 mod consumer;
@@ -18,9 +18,9 @@ use parking_lot::RwLock;
 use protocol::LanguageCode;
 use remoting::Connection;
 
-pub use consumer::{ConsumerGroup, ConsumerManager, Registration};
+pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistration};
 pub use producer::ProducerManager;
-pub use routes::Routes;
+pub use routes::TopicRouteCache;
 
 /// A client on one connection, as described by its last heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,11 +43,11 @@ impl ClientChannelInfo {
 
 /// The open connections that have sent a heartbeat.
 #[derive(Debug, Default)]
-pub struct Connections {
+pub struct ClientConnectionTable {
     open: RwLock<HashMap<u64, Arc<Connection>>>,
 }
 
-impl Connections {
+impl ClientConnectionTable {
     pub fn insert(&self, connection: &Arc<Connection>) {
         if !self.open.read().contains_key(&connection.id()) {
             self.open

@@ -9,11 +9,11 @@ use super::ClientChannelInfo;
 /// Producer groups and their connections (upstream `ProducerManager`).
 #[derive(Debug, Default)]
 pub struct ProducerManager {
-    tables: RwLock<Tables>,
+    tables: RwLock<ProducerTables>,
 }
 
 #[derive(Debug, Default)]
-struct Tables {
+struct ProducerTables {
     groups: HashMap<String, HashMap<u64, ClientChannelInfo>>,
     /// For request-reply: the newest connection of each client id.
     connection_of_client: HashMap<Arc<str>, u64>,
@@ -22,7 +22,7 @@ struct Tables {
 impl ProducerManager {
     pub fn register(&self, group: &str, info: ClientChannelInfo) {
         let mut tables = self.tables.write();
-        let Tables {
+        let ProducerTables {
             groups,
             connection_of_client,
         } = &mut *tables;
@@ -134,7 +134,7 @@ impl ProducerManager {
     }
 }
 
-impl Tables {
+impl ProducerTables {
     fn forget_unused(&mut self, connection: u64) {
         if !self
             .groups

@@ -13,17 +13,17 @@ pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct RebalanceLockManager {
-    groups: Mutex<HashMap<String, HashMap<MessageQueue, Lock>>>,
+    groups: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
 }
 
 #[derive(Debug)]
-struct Lock {
+struct QueueLockEntry {
     client_id: String,
     /// Time on the monotonic clock.
     renewed_at: Duration,
 }
 
-impl Lock {
+impl QueueLockEntry {
     fn is_expired(&self, now: Duration) -> bool {
         now.saturating_sub(self.renewed_at) > LOCK_MAX_LIVE
     }
@@ -50,7 +50,7 @@ impl RebalanceLockManager {
                 Some(lock) if lock.client_id == client_id => lock.renewed_at = now,
                 Some(lock) if lock.is_expired(now) => {
                     tracing::info!(group, queue = ?queue, from = lock.client_id, to = client_id, "an expired queue lock goes to another client");
-                    *lock = Lock {
+                    *lock = QueueLockEntry {
                         client_id: client_id.to_owned(),
                         renewed_at: now,
                     };
@@ -59,7 +59,7 @@ impl RebalanceLockManager {
                 None => {
                     locks.insert(
                         queue.clone(),
-                        Lock {
+                        QueueLockEntry {
                             client_id: client_id.to_owned(),
                             renewed_at: now,
                         },
@@ -104,7 +104,7 @@ impl RebalanceLockManager {
     }
 
     /// Deletes expired locks, so that old groups use no memory.
-    pub fn sweep(&self, now: Duration) {
+    pub fn remove_expired(&self, now: Duration) {
         self.groups.lock().retain(|_, locks| {
             locks.retain(|_, lock| !lock.is_expired(now));
             !locks.is_empty()
@@ -162,9 +162,9 @@ mod tests {
         locks.try_lock_batch("G", &[queue(0)], "c1", ms(0));
         locks.try_lock_batch("G", &[queue(0)], "c1", ms(50_000));
         assert!(locks.is_locked("G", ms(100_000)));
-        locks.sweep(ms(100_000));
+        locks.remove_expired(ms(100_000));
         assert!(locks.is_locked("G", ms(100_000)));
-        locks.sweep(ms(110_001));
+        locks.remove_expired(ms(110_001));
         assert!(!locks.is_locked("G", ms(0)));
     }
 }

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use admin::EXTERNAL_ADDRESSES;
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
@@ -11,28 +11,28 @@ use remoting::RemotingClient;
 /// Limit of the wait for a name server. Clients give up after 3 s.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A route is asked for again after this time.
-const LIFE: Duration = Duration::from_secs(5);
+const ROUTE_TTL: Duration = Duration::from_secs(5);
 /// Limit of remembered routes.
 const MAX_ROUTES: usize = 10_000;
 
 /// A route, and when it was asked for.
-type Known = (Instant, Arc<TopicRouteData>);
+type CachedRoute = (Instant, Arc<TopicRouteData>);
 
 /// Addresses of brokers for clients outside, by those inside.
-type Outside = Arc<BTreeMap<String, String>>;
+type ExternalAddressMap = Arc<BTreeMap<String, String>>;
 
 /// Routes of topics, which the broker asks the name servers for on behalf of clients.
-pub struct Routes {
-    admin: Admin,
-    known: Mutex<HashMap<Box<str>, Known>>,
-    outside: Mutex<Option<(Instant, Outside)>>,
+pub struct TopicRouteCache {
+    admin: AdminClient,
+    known: Mutex<HashMap<Box<str>, CachedRoute>>,
+    outside: Mutex<Option<(Instant, ExternalAddressMap)>>,
 }
 
-impl Routes {
+impl TopicRouteCache {
     /// Uses the connections of this client.
     pub fn new(client: RemotingClient, name_servers: &str) -> Self {
         Self {
-            admin: Admin::new(client, name_servers).with_timeout(TIMEOUT),
+            admin: AdminClient::new(client, name_servers).with_timeout(TIMEOUT),
             known: Mutex::default(),
             outside: Mutex::default(),
         }
@@ -40,10 +40,10 @@ impl Routes {
 
     /// The brokers and queues of a topic; `None` if there is no such topic. If no name server answers, the last known route
     /// is returned.
-    pub async fn of(&self, topic: &str) -> Option<Arc<TopicRouteData>> {
+    pub async fn topic_route(&self, topic: &str) -> Option<Arc<TopicRouteData>> {
         let known = self.known.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
-            && asked.elapsed() < LIFE
+            && asked.elapsed() < ROUTE_TTL
         {
             return Some(Arc::clone(route));
         }
@@ -70,10 +70,10 @@ impl Routes {
 
     /// The addresses that clients outside of the brokers' network use instead of those in routes. If no name server answers, the
     /// last known ones are returned.
-    pub async fn outside(&self) -> Outside {
+    pub async fn external_addresses(&self) -> ExternalAddressMap {
         let known = self.outside.lock().clone();
         if let Some((asked, addresses)) = &known
-            && asked.elapsed() < LIFE
+            && asked.elapsed() < ROUTE_TTL
         {
             return Arc::clone(addresses);
         }

@@ -2,7 +2,7 @@
 //!
 //! Each write replaces the whole file ([`store::replace_file`]) and keeps the old content as `<name>.bak`, so after a
 //! crash at least one of the two is complete. Reading tries the file first and then its `.bak`. One thread writes all
-//! files ([`Saver`]), so requests never wait for the disk.
+//! files ([`ConfigFileWriter`]), so requests never wait for the disk.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use protocol::json;
-use remoting::Outage;
+use remoting::LogThrottle;
 use serde::de::DeserializeOwned;
 
 /// Pause after a failed write. A new request for the same file ends it.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ConfigFileError {
     #[error("cannot read {path}")]
     Read {
         path: PathBuf,
@@ -38,7 +38,7 @@ pub enum Error {
 }
 
 /// The content of `path`, or of its `.bak` if the file is missing, empty or damaged; `None` if neither exists.
-pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
     let main = read_one(path)?;
     let reason = match main {
         Some(Ok(value)) => return Ok(Some(value)),
@@ -51,20 +51,24 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
             tracing::warn!(file = %path.display(), reason = reason.unwrap_or_else(|| "missing or empty".to_owned()), "read the .bak instead");
             Ok(Some(value))
         }
-        (None | Some(Err(_)), Some(reason)) | (Some(Err(reason)), None) => Err(Error::Damaged {
-            path: path.to_owned(),
-            reason,
-        }),
+        (None | Some(Err(_)), Some(reason)) | (Some(Err(reason)), None) => {
+            Err(ConfigFileError::Damaged {
+                path: path.to_owned(),
+                reason,
+            })
+        }
         (None, None) => Ok(None),
     }
 }
 
-fn read_one<T: DeserializeOwned>(path: &Path) -> Result<Option<Result<T, String>>, Error> {
+fn read_one<T: DeserializeOwned>(
+    path: &Path,
+) -> Result<Option<Result<T, String>>, ConfigFileError> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => {
-            return Err(Error::Read {
+            return Err(ConfigFileError::Read {
                 path: path.to_owned(),
                 source,
             });
@@ -97,7 +101,7 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Creates an empty file that only the broker's own user can read, if there is none. Later writes keep this.
-pub fn keep_private(path: &Path) {
+pub fn ensure_private_file(path: &Path) {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
@@ -120,41 +124,41 @@ fn backup_path(path: &Path) -> PathBuf {
 
 /// The thread that writes config files. If a file is requested several times, only its newest text is written.
 #[derive(Debug)]
-pub struct Saver {
-    shared: Arc<Shared>,
+pub struct ConfigFileWriter {
+    shared: Arc<ConfigWriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct ConfigWriterShared {
+    state: Mutex<ConfigWriterState>,
     changed: Condvar,
 }
 
 /// The content of a file, or a function that returns it.
-enum Text {
+enum ConfigFileContent {
     Ready(String),
     Later(Box<dyn FnOnce() -> String + Send>),
 }
 
-impl std::fmt::Debug for Text {
+impl std::fmt::Debug for ConfigFileContent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Text")
     }
 }
 
 #[derive(Debug, Default)]
-struct State {
-    pending: BTreeMap<PathBuf, Text>,
+struct ConfigWriterState {
+    pending: BTreeMap<PathBuf, ConfigFileContent>,
     writing: bool,
     failed: bool,
     stopped: bool,
 }
 
-impl Saver {
+impl ConfigFileWriter {
     /// Starts the thread.
     pub fn start() -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(ConfigWriterShared::default());
         let thread = std::thread::Builder::new()
             .name("config-saver".to_owned())
             .spawn({
@@ -170,15 +174,15 @@ impl Saver {
     /// Requests that `path` is replaced by `text`. Call this under the lock of the encoded table, because the last call
     /// wins.
     pub fn save(&self, path: PathBuf, text: String) {
-        self.put(path, Text::Ready(text));
+        self.put(path, ConfigFileContent::Ready(text));
     }
 
     /// The same, but the text is made on the saver's thread, and only if there is no newer request.
     pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
-        self.put(path, Text::Later(Box::new(text)));
+        self.put(path, ConfigFileContent::Later(Box::new(text)));
     }
 
-    fn put(&self, path: PathBuf, text: Text) {
+    fn put(&self, path: PathBuf, text: ConfigFileContent) {
         let mut state = self.shared.state.lock();
         state.pending.insert(path, text);
         state.failed = false;
@@ -213,15 +217,15 @@ impl Saver {
     }
 }
 
-impl Drop for Saver {
+impl Drop for ConfigFileWriter {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-impl Shared {
+impl ConfigWriterShared {
     fn run(&self) {
-        let mut outages: BTreeMap<PathBuf, Outage> = BTreeMap::new();
+        let mut outages: BTreeMap<PathBuf, LogThrottle> = BTreeMap::new();
         let mut state = self.state.lock();
         loop {
             if state.stopped {
@@ -240,8 +244,8 @@ impl Shared {
             state.writing = true;
             let (text, result) = MutexGuard::unlocked(&mut state, || {
                 let text = match text {
-                    Text::Ready(text) => text,
-                    Text::Later(make) => make(),
+                    ConfigFileContent::Ready(text) => text,
+                    ConfigFileContent::Later(make) => make(),
                 };
                 let result = write(&path, &text);
                 (text, result)
@@ -249,13 +253,16 @@ impl Shared {
             state.writing = false;
             if let Err(error) = result {
                 let outage = outages.entry(path.clone()).or_default();
-                if outage.failed(Instant::now(), &error.to_string()) {
+                if outage.record_failure(Instant::now(), &error.to_string()) {
                     tracing::error!(
                         "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
                         path.display()
                     );
                 }
-                state.pending.entry(path).or_insert(Text::Ready(text));
+                state
+                    .pending
+                    .entry(path)
+                    .or_insert(ConfigFileContent::Ready(text));
                 state.failed = true;
             } else if outages.remove(&path).is_some() {
                 tracing::info!("{} is written again", path.display());
@@ -269,32 +276,32 @@ impl Shared {
 mod tests {
     use super::*;
 
-    type Table = BTreeMap<String, BTreeMap<String, i64>>;
+    type TestTable = BTreeMap<String, BTreeMap<String, i64>>;
 
     #[test]
     fn the_previous_version_stays_as_bak_and_is_read_when_the_file_is_damaged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config/x.json");
-        assert!(read::<Table>(&path).unwrap().is_none());
+        assert!(read::<TestTable>(&path).unwrap().is_none());
         write(&path, r#"{"offsetTable":{"a":1}}"#).unwrap();
         write(&path, r#"{"offsetTable":{"a":2}}"#).unwrap();
         assert_eq!(
-            read::<Table>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             2
         );
         fs::write(&path, r#"{"offsetTable":{"a":"#).unwrap();
         assert_eq!(
-            read::<Table>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
         );
         fs::write(&path, "").unwrap();
         assert_eq!(
-            read::<Table>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
         );
         fs::remove_file(&path).unwrap();
         assert_eq!(
-            read::<Table>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
         );
     }
@@ -304,9 +311,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x.json");
         fs::write(&path, "{").unwrap();
-        assert!(matches!(read::<Table>(&path), Err(Error::Damaged { .. })));
+        assert!(matches!(
+            read::<TestTable>(&path),
+            Err(ConfigFileError::Damaged { .. })
+        ));
         fs::write(folder.path().join("x.json.bak"), "{").unwrap();
-        assert!(matches!(read::<Table>(&path), Err(Error::Damaged { .. })));
+        assert!(matches!(
+            read::<TestTable>(&path),
+            Err(ConfigFileError::Damaged { .. })
+        ));
     }
 
     #[test]
@@ -315,7 +328,7 @@ mod tests {
         let path = folder.path().join("x.json");
         fs::write(&path, "{\n\t\"offsetTable\":{0:5,1:7\n\t}\n}").unwrap();
         assert_eq!(
-            read::<Table>(&path).unwrap().unwrap()["offsetTable"]["1"],
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["1"],
             7
         );
     }
@@ -323,13 +336,13 @@ mod tests {
     #[test]
     fn the_saver_writes_the_newest_text_and_reports_a_failure() {
         let folder = tempfile::tempdir().unwrap();
-        let saver = Saver::start().unwrap();
+        let saver = ConfigFileWriter::start().unwrap();
         let path = folder.path().join("a.json");
         for n in 0..100 {
             saver.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
         }
         assert!(saver.flush());
-        assert_eq!(read::<Table>(&path).unwrap().unwrap()["n"]["n"], 99);
+        assert_eq!(read::<TestTable>(&path).unwrap().unwrap()["n"]["n"], 99);
         let blocked = folder.path().join("file");
         fs::write(&blocked, "x").unwrap();
         saver.save(blocked.join("b.json"), "{}".to_owned());

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use protocol::body::ConsumerOffsetSerializeWrapper;
 
 /// Offsets of one group on one topic, by queue.
-type Queues = BTreeMap<i32, i64>;
+type OffsetsByQueue = BTreeMap<i32, i64>;
 /// Offsets with keys `topic@group`, as in answers to GET_ALL_CONSUMER_OFFSET (43).
-pub type OffsetTable = BTreeMap<String, Queues>;
+pub type OffsetTable = BTreeMap<String, OffsetsByQueue>;
 
 /// Means that the master had no offset.
-pub const NOTHING: i64 = -1;
+pub const NO_OFFSET: i64 = -1;
 
 /// The offsets that a slave keeps for one group on one topic.
 ///
@@ -20,9 +20,14 @@ pub const NOTHING: i64 = -1;
 /// master's offset is copied when it has changed since the last answer (`seen`), even if it is lower now. In the first
 /// answer after the master was away, changes cannot be seen. Then the higher offset is kept, because a killed master
 /// may have lost the offsets of its last seconds.
-pub fn offsets(local: &Queues, own: &mut Queues, seen: Option<&Queues>, master: &Queues) -> Queues {
+pub fn offsets(
+    local: &OffsetsByQueue,
+    own: &mut OffsetsByQueue,
+    seen: Option<&OffsetsByQueue>,
+    master: &OffsetsByQueue,
+) -> OffsetsByQueue {
     let queues: BTreeSet<i32> = local.keys().chain(master.keys()).copied().collect();
-    let mut kept = Queues::new();
+    let mut kept = OffsetsByQueue::new();
     for queue in queues {
         let (here, told) = (local.get(&queue).copied(), master.get(&queue).copied());
         let changed = seen.is_some_and(|seen| seen.get(&queue).copied() != told);
@@ -64,7 +69,11 @@ fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
 /// newer version is right, even if offsets are lower. Several commits share a version, so with equal versions the
 /// higher offset is right. A stock slave does not report which offsets were committed to it, so its higher offsets are
 /// kept.
-pub fn returning(own: &mut OffsetTable, version: i64, slaves: &[ConsumerOffsetSerializeWrapper]) {
+pub fn returning_master_offsets(
+    own: &mut OffsetTable,
+    version: i64,
+    slaves: &[ConsumerOffsetSerializeWrapper],
+) {
     let counter = |slave: &ConsumerOffsetSerializeWrapper| {
         slave.data_version.map_or(0, |version| version.counter)
     };
@@ -112,7 +121,7 @@ mod tests {
 
     use super::*;
 
-    fn queues(offsets: &[(i32, i64)]) -> Queues {
+    fn queues(offsets: &[(i32, i64)]) -> OffsetsByQueue {
         offsets.iter().copied().collect()
     }
 
@@ -121,7 +130,7 @@ mod tests {
         let local = queues(&[(0, 7), (1, 3)]);
         let master = queues(&[(0, 5), (1, 9), (2, 1)]);
         assert_eq!(
-            offsets(&local, &mut Queues::new(), None, &master),
+            offsets(&local, &mut OffsetsByQueue::new(), None, &master),
             queues(&[(0, 7), (1, 9), (2, 1)])
         );
     }
@@ -132,7 +141,7 @@ mod tests {
         let seen = queues(&[(0, 7), (1, 9), (3, 4)]);
         let master = queues(&[(0, 2), (1, 9)]);
         assert_eq!(
-            offsets(&local, &mut Queues::new(), Some(&seen), &master),
+            offsets(&local, &mut OffsetsByQueue::new(), Some(&seen), &master),
             queues(&[(0, 2), (1, 9)])
         );
     }
@@ -150,8 +159,8 @@ mod tests {
             (50, 10, Some(Some(10)), Some(10), Some(50), true),
             // The master was killed and has an older offset, or none.
             (50, 10, None, Some(8), Some(50), true),
-            (50, NOTHING, None, none, Some(50), true),
-            (50, NOTHING, Some(none), none, Some(50), true),
+            (50, NO_OFFSET, None, none, Some(50), true),
+            (50, NO_OFFSET, Some(none), none, Some(50), true),
             // The master has the offset now, or the group has read further there.
             (50, 10, None, Some(50), Some(50), false),
             (50, 10, None, Some(70), Some(70), false),
@@ -160,7 +169,7 @@ mod tests {
             (50, 10, Some(Some(10)), Some(2), Some(2), false),
             (50, 10, Some(Some(10)), none, none, false),
         ] {
-            let queue = |offset: Option<i64>| Queues::from_iter(offset.map(|o| (0, o)));
+            let queue = |offset: Option<i64>| OffsetsByQueue::from_iter(offset.map(|o| (0, o)));
             let mut own = queue(Some(base));
             let seen_table = seen.map(queue);
             let found = offsets(
@@ -200,7 +209,7 @@ mod tests {
             // know.
             (Some(10), vec![slave(3, 50, Some(10))], Some(50)),
             (Some(8), vec![slave(3, 5, Some(10))], Some(5)),
-            (none, vec![slave(3, 50, Some(NOTHING))], Some(50)),
+            (none, vec![slave(3, 50, Some(NO_OFFSET))], Some(50)),
             // The group has read further on the master, while the slave had no contact with it.
             (Some(70), vec![slave(3, 50, Some(10))], Some(70)),
             // There are two slaves, and the group used one or both.
@@ -227,7 +236,7 @@ mod tests {
             if let Some(own) = own {
                 table.insert("T@G".to_owned(), queues(&[(0, own)]));
             }
-            returning(&mut table, 3, &slaves);
+            returning_master_offsets(&mut table, 3, &slaves);
             let found = table.get("T@G").and_then(|queues| queues.get(&0)).copied();
             assert_eq!(found, offset, "{own:?} {slaves:?}");
         }

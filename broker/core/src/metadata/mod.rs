@@ -1,6 +1,6 @@
 //! Topics, consumer groups, offsets and users, their files in `config`, and the decision about their changes.
 
-pub mod agreement;
+pub mod committer;
 pub mod config_file;
 pub mod merge;
 pub mod offset;

@@ -7,17 +7,20 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use protocol::body::{MessageRequestModeSerializeWrapper, SetMessageRequestModeRequestBody};
 
-use crate::config_file::{self, Saver};
+use crate::config_file::{self, ConfigFileWriter};
 
 #[derive(Debug)]
 pub struct MessageRequestModeManager {
     path: PathBuf,
-    saver: Arc<Saver>,
+    saver: Arc<ConfigFileWriter>,
     table: Mutex<MessageRequestModeSerializeWrapper>,
 }
 
 impl MessageRequestModeManager {
-    pub fn load(path: PathBuf, saver: Arc<Saver>) -> Result<Self, config_file::Error> {
+    pub fn load(
+        path: PathBuf,
+        saver: Arc<ConfigFileWriter>,
+    ) -> Result<Self, config_file::ConfigFileError> {
         let table = config_file::read(&path)?.unwrap_or_default();
         Ok(Self {
             path,
@@ -48,7 +51,7 @@ impl MessageRequestModeManager {
     }
 
     /// Replaces the table by the master's.
-    pub fn follow(&self, master: MessageRequestModeSerializeWrapper) {
+    pub fn sync_from_master(&self, master: MessageRequestModeSerializeWrapper) {
         let mut table = self.table.lock();
         if *table != master {
             *table = master;

@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use protocol::body::DataVersion;
-use remoting::signature::Secret;
+use remoting::signature::SigningKey;
 use serde::{Deserialize, Serialize};
 use store::Clock;
 
-use crate::access::users::{Account, User};
-use crate::access::{Denied, Refusals, Wanted};
-use crate::agreement::{Agreement, Changes, Refusal, weight};
-use crate::config::Authentication;
-use crate::config_file::{self, Saver};
+use crate::access::users::{CompiledUser, User};
+use crate::access::{AccessDenied, AccessRequest, DenialCounters};
+use crate::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter, json_size};
+use crate::config::AuthSettings;
+use crate::config_file::{self, ConfigFileWriter};
 
 /// The content of the file, and of the answer to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,18 +32,19 @@ pub struct UserTable {
     pub users: Vec<User>,
 }
 
-type Accounts = std::collections::HashMap<Arc<str>, Arc<Account>, foldhash::fast::RandomState>;
+type UsersByName =
+    std::collections::HashMap<Arc<str>, Arc<CompiledUser>, foldhash::fast::RandomState>;
 
 /// Users, ready for decisions.
 #[derive(Clone, Default)]
-struct Table {
+struct CompiledUserTable {
     /// Differs from that of all tables that were in force before.
     generation: u64,
     data_version: DataVersion,
-    accounts: Accounts,
+    accounts: UsersByName,
 }
 
-impl Table {
+impl CompiledUserTable {
     fn of(data_version: DataVersion, users: impl IntoIterator<Item = User>) -> Self {
         let mut table = Self {
             data_version,
@@ -55,7 +56,8 @@ impl Table {
 
     fn put(&mut self, user: User) {
         let name = user.username.as_str().into();
-        self.accounts.insert(name, Arc::new(Account::new(user)));
+        self.accounts
+            .insert(name, Arc::new(CompiledUser::new(user)));
     }
 
     fn users(&self) -> Vec<User> {
@@ -75,16 +77,16 @@ impl Table {
 
 /// Why a change of users was not made.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum UserChangeError {
     /// The request is wrong. The text is for the client.
     #[error("{0}")]
     Wrong(String),
     /// The change was not accepted.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] MetadataCommitError),
 }
 
-impl From<String> for Failure {
+impl From<String> for UserChangeError {
     fn from(reason: String) -> Self {
         Self::Wrong(reason)
     }
@@ -93,28 +95,28 @@ impl From<String> for Failure {
 /// The users of this broker.
 pub struct UserManager {
     path: PathBuf,
-    saver: Arc<Saver>,
+    saver: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    agreement: Arc<dyn Agreement>,
-    settings: Authentication,
+    agreement: Arc<dyn MetadataCommitter>,
+    settings: AuthSettings,
     /// The super users of the configuration.
-    configured: Accounts,
-    table: ArcSwap<Table>,
+    configured: UsersByName,
+    table: ArcSwap<CompiledUserTable>,
     /// Held during each change.
     changing: Mutex<()>,
     /// Refused requests.
-    pub refusals: Refusals,
+    pub refusals: DenialCounters,
 }
 
 impl UserManager {
     /// Reads the file.
     pub fn load(
         path: PathBuf,
-        settings: Authentication,
-        saver: Arc<Saver>,
+        settings: AuthSettings,
+        saver: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        agreement: Arc<dyn Agreement>,
-    ) -> Result<Self, config_file::Error> {
+        agreement: Arc<dyn MetadataCommitter>,
+    ) -> Result<Self, config_file::ConfigFileError> {
         let stored: Option<UserTable> = match agreement.starts_empty() {
             true => None,
             false => config_file::read(&path)?,
@@ -125,27 +127,28 @@ impl UserManager {
             saver,
             clock,
             agreement,
-            configured: Table::of(DataVersion::default(), settings.users.clone()).accounts,
+            configured: CompiledUserTable::of(DataVersion::default(), settings.users.clone())
+                .accounts,
             settings,
             table: ArcSwap::default(),
             changing: Mutex::default(),
-            refusals: Refusals::default(),
+            refusals: DenialCounters::default(),
         };
-        manager.show(Table::of(stored.data_version, stored.users));
+        manager.show(CompiledUserTable::of(stored.data_version, stored.users));
         Ok(manager)
     }
 
     /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it needs; both are called
     /// only if the decision depends on them.
-    pub fn decide<'a>(
+    pub fn authorize<'a>(
         &self,
         request: i32,
         from: IpAddr,
         access_key: Option<&str>,
-        is_signed: impl FnOnce(&Secret) -> bool,
-        wanted: impl FnOnce() -> Wanted<'a>,
-    ) -> Result<(), Denied> {
-        let Authentication {
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+        wanted: impl FnOnce() -> AccessRequest<'a>,
+    ) -> Result<(), AccessDenied> {
+        let AuthSettings {
             authorizes,
             without_user,
             without_permission,
@@ -155,24 +158,24 @@ impl UserManager {
         if !needs_permission && without_user.contains(&request) {
             return Ok(());
         }
-        let account = self.identify(access_key, is_signed)?;
+        let account = self.authenticate(access_key, is_signed)?;
         match needs_permission {
-            true => account.may(from, &wanted()),
+            true => account.authorize(from, &wanted()),
             false => Ok(()),
         }
     }
 
     /// The user who has signed a request.
-    pub fn identify(
+    pub fn authenticate(
         &self,
         access_key: Option<&str>,
-        is_signed: impl FnOnce(&Secret) -> bool,
-    ) -> Result<Arc<Account>, Denied> {
+        is_signed: impl FnOnce(&SigningKey) -> bool,
+    ) -> Result<Arc<CompiledUser>, AccessDenied> {
         let name = access_key.filter(|key| !key.is_empty());
-        let name = name.ok_or(Denied::Unsigned)?;
+        let name = name.ok_or(AccessDenied::Unsigned)?;
         let account = self.find(name);
-        let account = account.ok_or_else(|| Denied::NoUser(name.to_owned()))?;
-        account.admit(is_signed)?;
+        let account = account.ok_or_else(|| AccessDenied::NoUser(name.to_owned()))?;
+        account.authenticate(is_signed)?;
         Ok(account)
     }
 
@@ -182,7 +185,7 @@ impl UserManager {
     }
 
     /// The user with this name.
-    pub fn find(&self, name: &str) -> Option<Arc<Account>> {
+    pub fn find(&self, name: &str) -> Option<Arc<CompiledUser>> {
         let table = self.table.load();
         let found = table.accounts.get(name);
         found.or_else(|| self.configured.get(name)).cloned()
@@ -190,7 +193,7 @@ impl UserManager {
 
     /// All users, by name, with those of the configuration.
     pub fn all(&self) -> Vec<User> {
-        let mut table = Table::clone(&self.table.load());
+        let mut table = CompiledUserTable::clone(&self.table.load());
         for (name, account) in &self.configured {
             let entry = table.accounts.entry(Arc::clone(name));
             entry.or_insert_with(|| Arc::clone(account));
@@ -204,7 +207,7 @@ impl UserManager {
         &self,
         name: &str,
         make: impl FnOnce(Option<&User>) -> Result<Option<User>, String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), UserChangeError> {
         let _one = self.changing.lock();
         let before = self.find(name);
         let before = before.as_ref().map(|account| &account.user);
@@ -212,21 +215,22 @@ impl UserManager {
         if after.as_ref() == before {
             return Ok(());
         }
-        let mut table = Table::clone(&self.table.load());
+        let mut table = CompiledUserTable::clone(&self.table.load());
         match after {
             Some(user) => {
-                self.agreement.propose(Changes::of_users([user.clone()]))?;
+                self.agreement
+                    .propose(MetadataChanges::of_users([user.clone()]))?;
                 table.put(user);
             }
             None if self.configured.contains_key(name) => {
-                return Err(Failure::Wrong(format!(
+                return Err(UserChangeError::Wrong(format!(
                     "the user {name} is in the configuration of this broker (initAuthenticationUser or innerClientAuthenticationCredentials): disable the user instead, or remove that line first"
                 )));
             }
             None => {
-                self.agreement.propose(Changes {
+                self.agreement.propose(MetadataChanges {
                     deleted_users: vec![name.to_owned()],
-                    ..Changes::default()
+                    ..MetadataChanges::default()
                 })?;
                 table.accounts.remove(name);
             }
@@ -236,15 +240,16 @@ impl UserManager {
     }
 
     /// Creates those of these users that do not exist. Returns their number.
-    pub fn add_missing(&self, users: Vec<User>) -> Result<usize, Refusal> {
+    pub fn add_missing(&self, users: Vec<User>) -> Result<usize, MetadataCommitError> {
         let _one = self.changing.lock();
-        let mut table = Table::clone(&self.table.load());
+        let mut table = CompiledUserTable::clone(&self.table.load());
         let mut missing = users;
         missing.retain(|user| self.find(&user.username).is_none());
         if missing.is_empty() {
             return Ok(0);
         }
-        self.agreement.propose(Changes::of_users(missing.clone()))?;
+        self.agreement
+            .propose(MetadataChanges::of_users(missing.clone()))?;
         let count = missing.len();
         missing.into_iter().for_each(|user| table.put(user));
         self.changed(table);
@@ -252,12 +257,12 @@ impl UserManager {
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn agree(&self, changes: &[Changes]) {
-        if !changes.iter().any(Changes::touches_users) {
+    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
+        if !changes.iter().any(MetadataChanges::touches_users) {
             return;
         }
         let _one = self.changing.lock();
-        let mut table = Table::clone(&self.table.load());
+        let mut table = CompiledUserTable::clone(&self.table.load());
         for changes in changes {
             changes
                 .users
@@ -275,7 +280,7 @@ impl UserManager {
     pub fn restore(&self, shown: impl FnOnce() -> Vec<User>) {
         let _one = self.changing.lock();
         let version = self.data_version();
-        self.changed(Table::of(version, shown()));
+        self.changed(CompiledUserTable::of(version, shown()));
     }
 
     /// All users of the table.
@@ -284,8 +289,8 @@ impl UserManager {
     }
 
     /// The text of the file for these users.
-    pub fn text_of<'a>(&self, agreed: impl Iterator<Item = &'a User>) -> String {
-        Table::of(self.data_version(), agreed.cloned()).text()
+    pub fn encode_file<'a>(&self, agreed: impl Iterator<Item = &'a User>) -> String {
+        CompiledUserTable::of(self.data_version(), agreed.cloned()).text()
     }
 
     /// The version of the table, which grows with each change.
@@ -294,7 +299,7 @@ impl UserManager {
     }
 
     /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last name if there are more.
-    pub fn part(&self, after: &str, limit: u64) -> (UserTable, Option<String>) {
+    pub fn page_after(&self, after: &str, limit: u64) -> (UserTable, Option<String>) {
         let table = self.table.load();
         let mut part = UserTable {
             data_version: table.data_version,
@@ -309,25 +314,25 @@ impl UserManager {
                 let last = part.users.last().map(|user| user.username.clone());
                 return (part, last);
             }
-            bytes += weight(&user);
+            bytes += json_size(&user);
             part.users.push(user);
         }
         (part, None)
     }
 
     /// Replaces the table by the master's.
-    pub fn follow(&self, master: UserTable) {
+    pub fn sync_from_master(&self, master: UserTable) {
         let _one = self.changing.lock();
         if self.data_version() != master.data_version {
-            self.show(Table::of(master.data_version, master.users));
+            self.show(CompiledUserTable::of(master.data_version, master.users));
             self.save();
         }
     }
 
-    /// Copies users back from a slave, by the same rule as [`crate::topic::TopicConfigManager::take_back`].
-    pub fn take_back(&self, slave: UserTable, whole: bool) {
+    /// Copies users back from a slave, by the same rule as [`crate::topic::TopicConfigManager::recover_from_slave`].
+    pub fn recover_from_slave(&self, slave: UserTable, whole: bool) {
         let _one = self.changing.lock();
-        let mut table = Table::clone(&self.table.load());
+        let mut table = CompiledUserTable::clone(&self.table.load());
         let counter = table.data_version.counter;
         if !whole && counter >= slave.data_version.counter {
             return;
@@ -338,13 +343,13 @@ impl UserManager {
         self.changed(table);
     }
 
-    fn changed(&self, mut table: Table) {
+    fn changed(&self, mut table: CompiledUserTable) {
         table.data_version.next_version(self.clock.now_ms());
         self.show(table);
         self.save();
     }
 
-    fn show(&self, mut table: Table) {
+    fn show(&self, mut table: CompiledUserTable) {
         static GENERATION: AtomicU64 = AtomicU64::new(1);
         table.generation = GENERATION.fetch_add(1, Ordering::Relaxed);
         self.table.store(Arc::new(table));
@@ -354,7 +359,7 @@ impl UserManager {
         if !self.agreement.is_shared() {
             let (table, path) = (self.table.load_full(), self.path.clone());
             self.saver.save_later(self.path.clone(), move || {
-                config_file::keep_private(&path);
+                config_file::ensure_private_file(&path);
                 table.text()
             });
         }
@@ -366,16 +371,16 @@ mod tests {
     use protocol::body::UserInfo;
 
     use super::*;
-    use crate::agreement::OwnFiles;
+    use crate::committer::LocalFileCommitter;
 
-    fn open(folder: &std::path::Path, saver: &Arc<Saver>) -> UserManager {
-        let settings = Authentication {
+    fn open(folder: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
+        let settings = AuthSettings {
             users: vec![User::administrator("root", "first")],
             authorizes: true,
             without_user: vec![31],
             without_permission: vec![30, 31],
         };
-        let agreement = Arc::new(OwnFiles::new(Arc::clone(saver)));
+        let agreement = Arc::new(LocalFileCommitter::new(Arc::clone(saver)));
         let clock = Arc::new(store::SystemClock);
         let path = folder.join("users.json");
         UserManager::load(path, settings, Arc::clone(saver), clock, agreement).unwrap()
@@ -394,7 +399,7 @@ mod tests {
     #[test]
     fn users_survive_a_restart_and_a_file_that_was_cut_off() {
         let folder = tempfile::tempdir().unwrap();
-        let saver = Arc::new(Saver::start().unwrap());
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(folder.path(), &saver);
         for name in ["a", "b"] {
             create(&users, name);
@@ -419,7 +424,7 @@ mod tests {
     #[test]
     fn configured_users_can_be_changed_but_not_deleted() {
         let folder = tempfile::tempdir().unwrap();
-        let saver = Arc::new(Saver::start().unwrap());
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(folder.path(), &saver);
         let deleted = users.change("root", |_| Ok(None)).unwrap_err().to_string();
         assert!(deleted.contains("initAuthenticationUser"), "{deleted}");
@@ -429,30 +434,30 @@ mod tests {
         };
         let update = |user: Option<&User>| user.unwrap().updated(&info).map(Some);
         users.change("root", update).unwrap();
-        let refused = users.identify(Some("root"), |_| true).unwrap_err();
-        assert_eq!(refused, Denied::Disabled("root".to_owned()));
+        let refused = users.authenticate(Some("root"), |_| true).unwrap_err();
+        assert_eq!(refused, AccessDenied::Disabled("root".to_owned()));
     }
 
     #[test]
     fn white_lists_name_requests_that_need_no_user_or_no_permission() {
         let folder = tempfile::tempdir().unwrap();
-        let saver = Arc::new(Saver::start().unwrap());
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(folder.path(), &saver);
         create(&users, "a");
         let here = "::1".parse().unwrap();
         let decide = |request, user| {
-            let wanted = || Wanted {
+            let wanted = || AccessRequest {
                 super_user: true,
-                ..Wanted::default()
+                ..AccessRequest::default()
             };
-            users.decide(request, here, user, |_| true, wanted)
+            users.authorize(request, here, user, |_| true, wanted)
         };
         assert_eq!(decide(31, None), Ok(()));
-        assert_eq!(decide(30, None), Err(Denied::Unsigned));
+        assert_eq!(decide(30, None), Err(AccessDenied::Unsigned));
         assert_eq!(decide(30, Some("a")), Ok(()));
         assert!(matches!(
             decide(29, Some("a")),
-            Err(Denied::Forbidden { .. })
+            Err(AccessDenied::Forbidden { .. })
         ));
         assert_eq!(decide(29, Some("root")), Ok(()));
     }
@@ -460,20 +465,20 @@ mod tests {
     #[test]
     fn slaves_get_the_table_in_parts() {
         let folder = tempfile::tempdir().unwrap();
-        let saver = Arc::new(Saver::start().unwrap());
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
         let users = open(folder.path(), &saver);
         ["a", "b", "c"].iter().for_each(|name| create(&users, name));
         let (mut all, mut after) = (UserTable::default(), Some(String::new()));
         let mut parts = 0;
         while let Some(last) = after {
-            let (part, next) = users.part(&last, 1);
+            let (part, next) = users.page_after(&last, 1);
             all.data_version = part.data_version;
             all.users.extend(part.users);
             (after, parts) = (next, parts + 1);
         }
         assert_eq!(parts, 3);
         let slave = open(&folder.path().join("slave"), &saver);
-        slave.follow(all);
+        slave.sync_from_master(all);
         assert_eq!(slave.rows(), users.rows());
         assert_eq!(slave.data_version(), users.data_version());
     }

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use broker_raft::entry::MAX_MEMBERS;
 use config::properties::{self, Properties};
 use protocol::body::UserInfo;
-use remoting::tls::{self, Tls};
-use remoting::{Credentials, Resolver};
+use remoting::tls::{self, TlsContext};
+use remoting::{Credentials, HostResolver};
 
 use crate::access::users::{User, UserType};
 
@@ -43,7 +43,7 @@ pub enum FlushDiskType {
 }
 
 /// A type of a key's value.
-trait Value: Sized {
+trait ConfigValue: Sized {
     const TYPE: &'static str;
     const EXPECTED: &'static str;
     fn read(text: &str) -> Option<Self>;
@@ -54,7 +54,7 @@ trait Value: Sized {
     }
 }
 
-impl Value for bool {
+impl ConfigValue for bool {
     const TYPE: &'static str = "boolean";
     const EXPECTED: &'static str = "true or false";
     fn read(text: &str) -> Option<Self> {
@@ -71,7 +71,7 @@ impl Value for bool {
     }
 }
 
-impl Value for i32 {
+impl ConfigValue for i32 {
     const TYPE: &'static str = "int";
     const EXPECTED: &'static str = "a whole number of 32 bits";
     fn read(text: &str) -> Option<Self> {
@@ -85,7 +85,7 @@ impl Value for i32 {
     }
 }
 
-impl Value for i64 {
+impl ConfigValue for i64 {
     const TYPE: &'static str = "long";
     const EXPECTED: &'static str = "a whole number of 64 bits";
     fn read(text: &str) -> Option<Self> {
@@ -99,7 +99,7 @@ impl Value for i64 {
     }
 }
 
-impl Value for u16 {
+impl ConfigValue for u16 {
     const TYPE: &'static str = "port";
     const EXPECTED: &'static str = "a port number (0 to 65535)";
     fn read(text: &str) -> Option<Self> {
@@ -110,7 +110,7 @@ impl Value for u16 {
     }
 }
 
-impl Value for String {
+impl ConfigValue for String {
     const TYPE: &'static str = "string";
     const EXPECTED: &'static str = "text";
     fn read(text: &str) -> Option<Self> {
@@ -123,18 +123,18 @@ impl Value for String {
 
 /// A text that nobody may see. It is shown as `******`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Hidden(pub String);
+pub struct Redacted(pub String);
 
 /// Stands for a secret in everything that is shown.
-const HIDDEN: &str = "******";
+const REDACTED: &str = "******";
 
-impl fmt::Debug for Hidden {
+impl fmt::Debug for Redacted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.show())
     }
 }
 
-impl Value for Hidden {
+impl ConfigValue for Redacted {
     const TYPE: &'static str = "string";
     const EXPECTED: &'static str = "text";
     fn read(text: &str) -> Option<Self> {
@@ -143,12 +143,12 @@ impl Value for Hidden {
     fn show(&self) -> String {
         match self.0.as_str() {
             "" => String::new(),
-            _ => HIDDEN.to_owned(),
+            _ => REDACTED.to_owned(),
         }
     }
 }
 
-impl Value for BrokerRole {
+impl ConfigValue for BrokerRole {
     const TYPE: &'static str = "enum";
     const EXPECTED: &'static str = "ASYNC_MASTER, SYNC_MASTER or SLAVE";
     fn read(text: &str) -> Option<Self> {
@@ -169,7 +169,7 @@ impl Value for BrokerRole {
     }
 }
 
-impl Value for FlushDiskType {
+impl ConfigValue for FlushDiskType {
     const TYPE: &'static str = "enum";
     const EXPECTED: &'static str = "ASYNC_FLUSH or SYNC_FLUSH";
     fn read(text: &str) -> Option<Self> {
@@ -190,7 +190,7 @@ impl Value for FlushDiskType {
 
 /// When a new value takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum KeyMutability {
     /// After a restart, because the key is read only at the start.
     AtStart,
     /// At once; request 25 can change it.
@@ -199,7 +199,7 @@ pub enum Change {
 
 /// A row of the table of keys.
 #[derive(Clone, Copy, Debug)]
-pub struct Key {
+pub struct ConfigKey {
     /// Upstream's name.
     pub name: &'static str,
     /// `int`, `long`, `boolean`, `string`, `enum`, `port`.
@@ -207,7 +207,7 @@ pub struct Key {
     /// A description of valid values.
     pub expected: &'static str,
     /// When a new value takes effect.
-    pub change: Change,
+    pub change: KeyMutability,
     /// Shown by `-m`.
     pub important: bool,
     /// What the key does.
@@ -240,17 +240,17 @@ macro_rules! keys {
         }
 
         /// All keys that have an effect.
-        pub const KEYS: &[Key] = &[ $( Key {
+        pub const KEYS: &[ConfigKey] = &[ $( ConfigKey {
             name: $name,
-            type_name: <$type as Value>::TYPE,
-            expected: <$type as Value>::EXPECTED,
-            change: Change::$change,
+            type_name: <$type as ConfigValue>::TYPE,
+            expected: <$type as ConfigValue>::EXPECTED,
+            change: KeyMutability::$change,
             important: false $(|| keys!(@$important))?,
             meaning: $meaning,
             range: keys!(@range $($range)?),
             number: |config| config.$field.number(),
-            get: |config| Value::show(&config.$field),
-            set: |config, text| match <$type as Value>::read(text) {
+            get: |config| ConfigValue::show(&config.$field),
+            set: |config, text| match <$type as ConfigValue>::read(text) {
                 Some(value) => { config.$field = value; true }
                 None => false,
             },
@@ -404,11 +404,11 @@ keys! {
     AtStart "enableControllerMode" enable_controller_mode: bool = false, "not served; see enableDLegerCommitLog";
     AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";
     AtStart "aclConfigPath" acl_config_path: String = String::new(), "folder with plain_acl.yml and the folder acl; empty: $ROCKETMQ_HOME/conf, else the folder of the file given with -c (RocketCluster's own key)";
-    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Hidden = Hidden::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
-    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Hidden = Hidden::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
+    AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
+    AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Redacted = Redacted::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
     AtStart "authenticationEnabled" authentication_enabled: bool = false, "only serve requests that a user of 5.3 has signed; see docs/security.md";
     AtStart "authorizationEnabled" authorization_enabled: bool = false, "check the permissions of these users; needs authenticationEnabled";
-    AtStart "initAuthenticationUser" init_authentication_user: Hidden = Hidden::default(), "first super user, `{\"username\":\"…\",\"password\":\"…\"}`";
+    AtStart "initAuthenticationUser" init_authentication_user: Redacted = Redacted::default(), "first super user, `{\"username\":\"…\",\"password\":\"…\"}`";
     AtStart "authenticationWhitelist" authentication_whitelist: String = String::new(), "request codes that need no user, separated by commas";
     AtStart "authorizationWhitelist" authorization_whitelist: String = String::new(), "request codes that need no permission, separated by commas";
     AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "at each start, create a user for every account of plain_acl.yml that has none yet";
@@ -416,14 +416,14 @@ keys! {
 
 /// Keys with an old and a new name: `(old, new)`. `mapedFileSize…` is not among them: no release since 4.6 reads it, so
 /// an older broker that gets the store back would refuse files of that size.
-const HISTORIC: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
+const RENAMED_KEYS: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
 
 const NO_PLUG_INS: &str =
     "plug-ins for users and permissions are not served; use the users of the broker";
 
 /// Upstream's keys for guarantees or data that this broker cannot provide: `(key, the value without such a guarantee,
 /// reason)`.
-pub const REFUSED: &[(&str, &str, &str)] = &[
+pub const UNSUPPORTED_KEYS: &[(&str, &str, &str)] = &[
     (
         "messageStorePlugIn",
         "",
@@ -903,7 +903,7 @@ pub const NOT_APPLICABLE: &[(&str, &str)] = &[
 
 /// The place where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ConfigSource {
     /// A line of a file.
     File(PathBuf, usize),
     /// An environment variable.
@@ -914,7 +914,7 @@ pub enum Source {
     Request,
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for ConfigSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path, line) => write!(f, "{}:{line}", path.display()),
@@ -927,7 +927,7 @@ impl fmt::Display for Source {
 
 /// Why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}")]
     Read {
@@ -943,13 +943,13 @@ pub enum Error {
         /// The file.
         path: PathBuf,
         /// Line and reason.
-        source: properties::ParseError,
+        source: properties::PropertiesParseError,
     },
     /// The value has the wrong type.
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
         /// The place where it was set.
-        from: Source,
+        from: ConfigSource,
         /// The key.
         key: String,
         /// The value.
@@ -959,7 +959,7 @@ pub enum Error {
     },
     /// An unknown key, if unknown keys are errors.
     #[error("{0}")]
-    Unknown(Warning),
+    Unknown(ConfigWarning),
     /// The value has the right type but cannot be used.
     #[error("{key}={value}: {reason}")]
     Refused {
@@ -974,9 +974,9 @@ pub enum Error {
 
 /// Something in the configuration that the user should check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning {
+pub struct ConfigWarning {
     /// The place where it was set.
-    pub from: Source,
+    pub from: ConfigSource,
     /// The key as it was written.
     pub key: String,
     /// The most similar known key.
@@ -985,7 +985,7 @@ pub struct Warning {
     pub instead: Option<String>,
 }
 
-impl fmt::Display for Warning {
+impl fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(instead) = &self.instead {
             return write!(f, "{}: {instead}", self.from);
@@ -1000,7 +1000,7 @@ impl fmt::Display for Warning {
 
 /// The result of setting one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applied {
+pub enum SetKeyOutcome {
     /// The key was set. Contains its name.
     Set(&'static str),
     /// Upstream knows the key, but it has no effect here.
@@ -1010,8 +1010,8 @@ pub enum Applied {
 }
 
 /// The row of a key, also for old names.
-pub fn find_key(name: &str) -> Option<&'static Key> {
-    let name = HISTORIC
+pub fn find_key(name: &str) -> Option<&'static ConfigKey> {
+    let name = RENAMED_KEYS
         .iter()
         .find(|(old, _)| *old == name)
         .map_or(name, |(_, new)| new);
@@ -1029,7 +1029,7 @@ pub fn line_of(text: &[u8], key: &str) -> Option<usize> {
 }
 
 /// Keys whose values are moved into their range, as upstream does, instead of being refused.
-pub const BENT: &[&str] = &[
+pub const CLAMPED_KEYS: &[&str] = &[
     "diskMaxUsedSpaceRatio",
     "diskSpaceCleanForciblyRatio",
     "diskSpaceWarningLevelRatio",
@@ -1041,9 +1041,9 @@ pub const BENT: &[&str] = &[
 ];
 
 /// Switches that are never off because their value cannot be read.
-const PROTECTING: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
+const PROTECTION_KEYS: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
 
-impl Key {
+impl ConfigKey {
     /// The value and the range that it is not in.
     fn out_of_range(&self, config: &BrokerConfig) -> Option<(i64, i64, i64)> {
         let ((low, high), value) = (self.range?, (self.number)(config)?);
@@ -1057,8 +1057,8 @@ impl Key {
 
     /// What a wrong value means, or `None` if it is refused. Upstream silently uses the default, and false for switches
     /// (`MixAll.properties2Object`), and existing files contain such values, many with a comment behind them.
-    fn instead_of(&self, wrong: &str) -> Option<String> {
-        if self.meaning.contains(OWN_KEY) || PROTECTING.contains(&self.name) {
+    fn fallback_for(&self, wrong: &str) -> Option<String> {
+        if self.meaning.contains(EXTENSION_KEY_MARKER) || PROTECTION_KEYS.contains(&self.name) {
             return None;
         }
         let default = self.value(&BrokerConfig::default());
@@ -1072,18 +1072,25 @@ impl Key {
 }
 
 /// This text is in the description of each key that upstream does not have.
-const OWN_KEY: &str = "RocketCluster's own key";
+const EXTENSION_KEY_MARKER: &str = "RocketCluster's own key";
 
 impl BrokerConfig {
     /// Sets one key from text.
-    pub fn set(&mut self, from: Source, name: &str, value: &str) -> Result<Applied, Error> {
+    pub fn set(
+        &mut self,
+        from: ConfigSource,
+        name: &str,
+        value: &str,
+    ) -> Result<SetKeyOutcome, ConfigError> {
         let Some(key) = find_key(name) else {
-            if let Some((key, harmless, reason)) = REFUSED.iter().find(|(k, ..)| *k == name) {
+            if let Some((key, harmless, reason)) =
+                UNSUPPORTED_KEYS.iter().find(|(k, ..)| *k == name)
+            {
                 let value = value.trim();
                 if value.is_empty() || value.eq_ignore_ascii_case(harmless) {
-                    return Ok(Applied::NotApplicable);
+                    return Ok(SetKeyOutcome::NotApplicable);
                 }
-                return Err(Error::Refused {
+                return Err(ConfigError::Refused {
                     key,
                     value: value.to_owned(),
                     reason: (*reason).to_owned(),
@@ -1091,15 +1098,15 @@ impl BrokerConfig {
             }
             let known = NOT_APPLICABLE.iter().any(|(k, _)| *k == name) || TUNING.contains(&name);
             return Ok(if known {
-                Applied::NotApplicable
+                SetKeyOutcome::NotApplicable
             } else {
-                Applied::Unknown
+                SetKeyOutcome::Unknown
             });
         };
         if (key.set)(self, value.trim()) {
-            Ok(Applied::Set(key.name))
+            Ok(SetKeyOutcome::Set(key.name))
         } else {
-            Err(Error::Value {
+            Err(ConfigError::Value {
                 from,
                 key: name.to_owned(),
                 value: value.to_owned(),
@@ -1109,29 +1116,33 @@ impl BrokerConfig {
     }
 
     /// Sets the keys of a file. Returns warnings for the user.
-    pub fn apply_file(&mut self, path: &Path, bytes: &[u8]) -> Result<Vec<Warning>, Error> {
-        let properties = Properties::parse(bytes).map_err(|source| Error::Syntax {
+    pub fn apply_file(
+        &mut self,
+        path: &Path,
+        bytes: &[u8],
+    ) -> Result<Vec<ConfigWarning>, ConfigError> {
+        let properties = Properties::parse(bytes).map_err(|source| ConfigError::Syntax {
             path: path.to_owned(),
             source,
         })?;
         let mut warnings = Vec::new();
         for property in properties.iter() {
-            let from = Source::File(path.to_owned(), property.line);
+            let from = ConfigSource::File(path.to_owned(), property.line);
             let applied = self.set(from.clone(), &property.key, &property.value);
-            if let Err(Error::Value {
+            if let Err(ConfigError::Value {
                 key,
                 value,
                 expected,
                 ..
             }) = &applied
                 && let Some(row) = find_key(key)
-                && let Some(used) = row.instead_of(value)
+                && let Some(used) = row.fallback_for(value)
             {
                 (row.set)(self, &used);
                 let instead = format!(
                     "{key}={value}: expected {expected}; {used} is used, as in Apache RocketMQ"
                 );
-                warnings.push(Warning {
+                warnings.push(ConfigWarning {
                     from,
                     key: key.clone(),
                     nearest: None,
@@ -1139,15 +1150,15 @@ impl BrokerConfig {
                 });
                 continue;
             }
-            if applied? == Applied::Unknown {
+            if applied? == SetKeyOutcome::Unknown {
                 let known = KEYS
                     .iter()
                     .map(|k| k.name)
                     .chain(NOT_APPLICABLE.iter().map(|(k, _)| *k));
-                warnings.push(Warning {
+                warnings.push(ConfigWarning {
                     from,
                     key: property.key.clone(),
-                    nearest: properties::nearest(&property.key, known),
+                    nearest: properties::suggest_key(&property.key, known),
                     instead: None,
                 });
             }
@@ -1159,10 +1170,10 @@ impl BrokerConfig {
     pub fn apply_environment(
         &mut self,
         environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ConfigError> {
         for (name, value) in properties::from_environment(KEYS.iter().map(|k| k.name), environment)
         {
-            let from = Source::Environment(properties::environment_name(name));
+            let from = ConfigSource::Environment(properties::environment_name(name));
             self.set(from, name, &value)?;
         }
         Ok(())
@@ -1181,7 +1192,7 @@ impl BrokerConfig {
 
     /// Moves values into their range where upstream does so, too. `-p` and request 26 show the resulting values.
     pub fn clamp(&mut self) {
-        for key in KEYS.iter().filter(|key| BENT.contains(&key.name)) {
+        for key in KEYS.iter().filter(|key| CLAMPED_KEYS.contains(&key.name)) {
             if let Some((value, low, high)) = key.out_of_range(self) {
                 (key.set)(self, &value.clamp(low, high).to_string());
             }
@@ -1193,13 +1204,13 @@ impl BrokerConfig {
     }
 
     /// Checks combinations of values, and derives other settings.
-    pub fn validate(mut self) -> Result<Settings, Error> {
+    pub fn validate(mut self) -> Result<BrokerSettings, ConfigError> {
         fn refuse<T>(
             key: &'static str,
             value: impl ToString,
             reason: impl Into<String>,
-        ) -> Result<T, Error> {
-            Err(Error::Refused {
+        ) -> Result<T, ConfigError> {
+            Err(ConfigError::Refused {
                 key,
                 value: value.to_string(),
                 reason: reason.into(),
@@ -1257,7 +1268,7 @@ impl BrokerConfig {
                 );
             }
         }
-        for key in KEYS.iter().filter(|key| !BENT.contains(&key.name)) {
+        for key in KEYS.iter().filter(|key| !CLAMPED_KEYS.contains(&key.name)) {
             if let Some((value, low, high)) = key.out_of_range(&self) {
                 return refuse(
                     key.name,
@@ -1309,7 +1320,7 @@ impl BrokerConfig {
                 "the fast port would be below 1",
             );
         }
-        let host = |key: &'static str, text: &str| match (text, Host::read(text)) {
+        let host = |key: &'static str, text: &str| match (text, AdvertisedHost::read(text)) {
             ("", _) => Ok(None),
             (_, Some(host)) => Ok(Some(host)),
             (_, None) => refuse(key, text, "expected an IP address or a host name"),
@@ -1317,7 +1328,7 @@ impl BrokerConfig {
         let host_for_clients = host("brokerIP1", &self.broker_ip1)?;
         let host_for_slaves = host("brokerIP2", &self.broker_ip2)?;
         let advertised = match &host_for_clients {
-            Some(Host::Ip(ip)) => *ip,
+            Some(AdvertisedHost::Ip(ip)) => *ip,
             _ if !bind_address.is_unspecified() => bind_address,
             _ => local_address(),
         };
@@ -1337,7 +1348,7 @@ impl BrokerConfig {
             }
         }
         self.clamp();
-        let credentials = |key: &'static str, given: &Hidden| match given.0.as_str() {
+        let credentials = |key: &'static str, given: &Redacted| match given.0.as_str() {
             "" => Ok(None),
             text => match serde_json::from_str::<Credentials>(text) {
                 Ok(read) => Ok(Some(Arc::new(read))),
@@ -1389,7 +1400,7 @@ impl BrokerConfig {
             let codes: Result<Vec<i32>, _> = codes.map(str::parse).collect();
             codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
         };
-        let authentication = Authentication {
+        let authentication = AuthSettings {
             users,
             authorizes: self.authorization_enabled,
             without_user: codes("authenticationWhitelist", &self.authentication_whitelist)?,
@@ -1409,7 +1420,7 @@ impl BrokerConfig {
             };
             tracing::debug!(group = group.group, "a member of a group");
         }
-        Ok(Settings {
+        Ok(BrokerSettings {
             dledger,
             commit_log_path: (!self.store_path_commit_log.is_empty())
                 .then(|| self.store_path_commit_log.clone().into()),
@@ -1465,11 +1476,11 @@ pub fn id_of(name: &str) -> Option<u64> {
 }
 
 impl BrokerConfig {
-    fn dledger(&self) -> Result<Option<DLedgerConfig>, Error> {
+    fn dledger(&self) -> Result<Option<DLedgerConfig>, ConfigError> {
         if !self.enable_dleger_commit_log {
             return Ok(None);
         }
-        let refuse = |key: &'static str, value: &str, reason: String| Error::Refused {
+        let refuse = |key: &'static str, value: &str, reason: String| ConfigError::Refused {
             key,
             value: value.to_owned(),
             reason,
@@ -1558,22 +1569,22 @@ const MAX_HOST_BYTES: usize = 253;
 /// Largest frame of the protocol.
 const MAX_FRAME_BYTES: i32 = 16 * 1024 * 1024;
 /// How long the start waits until the name in advertisedHost can be resolved.
-const ADVERTISED_HOST_PATIENCE: Duration = Duration::from_secs(20);
+const ADVERTISED_HOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same for a name in brokerIP1. After this time the broker starts without it.
-const BROKER_IP1_PATIENCE: Duration = Duration::from_secs(5);
+const BROKER_IP1_TIMEOUT: Duration = Duration::from_secs(5);
 const ADVERTISED_HOST_PAUSE: Duration = Duration::from_millis(500);
 /// More queues than any topic can use.
 pub const MAX_QUEUES_PER_TOPIC: i64 = 65_536;
 
 /// The address of this broker for others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Host {
+enum AdvertisedHost {
     Ip(IpAddr),
     /// A name, which the others resolve themselves.
     Name(String),
 }
 
-impl Host {
+impl AdvertisedHost {
     fn read(text: &str) -> Option<Self> {
         let literal = text.strip_prefix('[').and_then(|t| t.strip_suffix(']'));
         if let Ok(ip) = literal.unwrap_or(text).parse() {
@@ -1596,7 +1607,7 @@ impl Host {
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for AdvertisedHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ip(ip) => ip.fmt(f),
@@ -1607,7 +1618,7 @@ impl fmt::Display for Host {
 
 /// The checked settings, including those that depend on the machine.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct BrokerSettings {
     /// The values as they were set.
     pub raw: BrokerConfig,
     /// The dledger group, if the broker is a member of one.
@@ -1621,9 +1632,9 @@ pub struct Settings {
     /// The IP address in stored messages and message ids: that of `brokerIP1`.
     pub advertised: IpAddr,
     /// `brokerIP1`, if it was set.
-    host_for_clients: Option<Host>,
+    host_for_clients: Option<AdvertisedHost>,
     /// `brokerIP2`, if it was set.
-    host_for_slaves: Option<Host>,
+    host_for_slaves: Option<AdvertisedHost>,
     /// Delays of the levels, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.
@@ -1643,12 +1654,12 @@ pub struct Settings {
     /// The user of this broker for its requests to other brokers.
     pub credentials: Option<Arc<Credentials>>,
     /// The access control of 5.3.
-    pub authentication: Authentication,
+    pub authentication: AuthSettings,
 }
 
 /// Settings for the users of 5.3.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Authentication {
+pub struct AuthSettings {
     /// Super users that always exist.
     pub users: Vec<User>,
     /// Permissions are checked.
@@ -1659,9 +1670,9 @@ pub struct Authentication {
     pub without_permission: Vec<i32>,
 }
 
-impl Settings {
+impl BrokerSettings {
     /// Folder of the files with accounts.
-    pub fn acl_folder(&self) -> PathBuf {
+    pub fn acl_dir(&self) -> PathBuf {
         let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
         match (&*self.raw.acl_config_path, home, &self.config_path) {
             ("", Some(home), _) => Path::new(&home).join("conf"),
@@ -1672,22 +1683,22 @@ impl Settings {
     }
 
     /// Reads the certificates. Warnings are logged.
-    pub fn tls(&self) -> Result<Arc<Tls>, tls::Error> {
+    pub fn tls(&self) -> Result<Arc<TlsContext>, tls::TlsSetupError> {
         let file = &self.raw.tls_config_file;
         let file = (!file.is_empty()).then(|| Path::new(file));
         let mut options = self.tls_options.clone();
         if self.raw.use_tls {
             options.push(("tls.enable".to_owned(), "true".to_owned()));
         }
-        let (settings, warnings) = tls::Settings::read(file, &options)?;
+        let (settings, warnings) = tls::TlsSettings::read(file, &options)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        Tls::of_server(settings)
+        TlsContext::for_server(settings)
     }
 
     /// The configuration with all derived values filled in.
-    pub fn in_force(&self) -> BrokerConfig {
+    pub fn effective_config(&self) -> BrokerConfig {
         self.complete(self.raw.clone())
     }
 
@@ -1710,9 +1721,9 @@ impl Settings {
         config
     }
 
-    fn host(&self) -> Host {
+    fn host(&self) -> AdvertisedHost {
         let written = self.host_for_clients.clone();
-        written.unwrap_or(Host::Ip(self.advertised))
+        written.unwrap_or(AdvertisedHost::Ip(self.advertised))
     }
 
     /// The address for clients and name servers.
@@ -1728,14 +1739,14 @@ impl Settings {
 
     /// Resolves the name in brokerIP1 or in `advertisedHost`. It tries again for a while, because the name of a new
     /// Service may not exist yet.
-    pub async fn resolve_advertised(&mut self) -> Result<(), Error> {
+    pub async fn resolve_advertised(&mut self) -> Result<(), ConfigError> {
         let (name, patience) = match &self.host_for_clients {
-            Some(Host::Ip(_)) => return Ok(()),
-            Some(Host::Name(name)) => (name.clone(), BROKER_IP1_PATIENCE),
+            Some(AdvertisedHost::Ip(_)) => return Ok(()),
+            Some(AdvertisedHost::Name(name)) => (name.clone(), BROKER_IP1_TIMEOUT),
             None if self.raw.advertised_host.is_empty() => return Ok(()),
-            None => (self.raw.advertised_host.clone(), ADVERTISED_HOST_PATIENCE),
+            None => (self.raw.advertised_host.clone(), ADVERTISED_HOST_TIMEOUT),
         };
-        let resolver = Resolver::from_env();
+        let resolver = HostResolver::from_env();
         let address = format!("{name}:{}", self.raw.listen_port);
         let deadline = Instant::now() + patience;
         loop {
@@ -1757,7 +1768,7 @@ impl Settings {
                         );
                         return Ok(());
                     }
-                    return Err(Error::Refused {
+                    return Err(ConfigError::Refused {
                         key: "advertisedHost",
                         value: name,
                         reason: format!("cannot be resolved: {error}"),
@@ -1769,7 +1780,7 @@ impl Settings {
     }
 
     /// Folder of the log.
-    pub fn commit_log_folder(&self) -> PathBuf {
+    pub fn commit_log_dir(&self) -> PathBuf {
         self.commit_log_path
             .clone()
             .unwrap_or_else(|| self.root.join("commitlog"))
@@ -1811,7 +1822,7 @@ pub fn parse_delay_levels(text: &str) -> Option<Vec<Duration>> {
 pub fn merge_file<'a>(
     text: &[u8],
     changes: impl IntoIterator<Item = (&'a str, &'a str)>,
-) -> Result<String, properties::ParseError> {
+) -> Result<String, properties::PropertiesParseError> {
     let written = Properties::parse(text)?;
     let mut lines: Vec<String> = match std::str::from_utf8(text) {
         Ok(text) => text.lines().map(str::to_owned).collect(),
@@ -1826,7 +1837,7 @@ pub fn merge_file<'a>(
         let line = properties::write([(key, value)]).trim_end().to_owned();
         let same = |name: &str| {
             name == key
-                || HISTORIC
+                || RENAMED_KEYS
                     .iter()
                     .any(|(old, new)| *old == name && *new == key)
         };
@@ -2125,7 +2136,10 @@ mod tests {
                 ),
                 (clients, slaves)
             );
-            assert!(text.contains(&settings.in_force().broker_ip1), "{text}");
+            assert!(
+                text.contains(&settings.effective_config().broker_ip1),
+                "{text}"
+            );
         }
         for text in [
             "brokerIP1=10.0.0.300\n",
@@ -2229,7 +2243,7 @@ mod tests {
         let (config, _) = read(
             "storePathRootDir=/data/store\nlistenPort=20911\nbrokerIP1=10.0.0.7\ndiskSpaceWarningLevelRatio=99\ndiskMaxUsedSpaceRatio=1\n",
         );
-        let config = config.validate().unwrap().in_force();
+        let config = config.validate().unwrap().effective_config();
         assert_eq!(config.store_path_commit_log, "/data/store/commitlog");
         assert_eq!(
             (config.ha_listen_port, &*config.broker_ip2),
@@ -2267,7 +2281,7 @@ mod tests {
             .iter()
             .map(|k| k.name)
             .chain(NOT_APPLICABLE.iter().map(|(k, _)| *k))
-            .chain(REFUSED.iter().map(|(k, ..)| *k))
+            .chain(UNSUPPORTED_KEYS.iter().map(|(k, ..)| *k))
             .chain(TUNING.iter().copied())
             .collect();
         let all = names.len();
@@ -2294,7 +2308,7 @@ mod tests {
                 let text = value.to_string();
                 // Some of these do not fit the type. Then they cannot be set at all.
                 if (key.set)(&mut config, &text)
-                    && !BENT.contains(&key.name)
+                    && !CLAMPED_KEYS.contains(&key.name)
                     && key.name != "brokerId"
                 {
                     let error = config.validate().unwrap_err().to_string();

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use remoting::metrics::Requests;
+use remoting::metrics::RequestCounter;
 
 /// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values. They include the
 /// bounds of upstream's classes (request 28, `putMessageDistributeTime`).
@@ -14,13 +14,13 @@ const LATENCY_BOUNDS_US: [u64; 19] = [
 
 /// A histogram of durations. Recording a value costs one atomic addition.
 #[derive(Debug, Default)]
-pub struct Latency {
+pub struct LatencyHistogram {
     buckets: [AtomicU64; LATENCY_BOUNDS_US.len() + 1],
     sum_us: AtomicU64,
     max_us: AtomicU64,
 }
 
-impl Latency {
+impl LatencyHistogram {
     /// Counts one value.
     pub fn record(&self, value: Duration) {
         let us = u64::try_from(value.as_micros()).unwrap_or(u64::MAX);
@@ -73,13 +73,13 @@ impl Latency {
 
 /// Counters that only `/metrics` shows.
 #[derive(Debug, Default)]
-pub struct Metrics {
+pub struct BrokerMetrics {
     /// Time from reading a send to its answer.
-    pub put_latency: Latency,
+    pub put_latency: LatencyHistogram,
     /// Transactions that were committed.
     pub committed: AtomicU64,
     /// Transactions that were rolled back.
     pub rolled_back: AtomicU64,
     /// Requests besides those that move messages: a count by code would slow these down.
-    pub requests: Requests,
+    pub requests: RequestCounter,
 }

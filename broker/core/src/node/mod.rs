@@ -15,14 +15,14 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use protocol::body::DataVersion;
-use remoting::{ClientConfig, RemotingClient, Tls};
+use remoting::{ClientConfig, RemotingClient, TlsContext};
 use store::Clock;
 use tokio::sync::Notify;
 
-use self::config::{BrokerConfig, Settings};
-use self::metrics::Metrics;
+use self::config::{BrokerConfig, BrokerSettings};
+use self::metrics::BrokerMetrics;
 use self::registrar::Registrar;
-use self::role::{Role, RoleHolder, RoleNow};
+use self::role::{ReplicaRole, RoleState, RoleWatch};
 use self::stats::BrokerStatsManager;
 use crate::access::plain::PlainAcl;
 use crate::metadata::config_file;
@@ -33,7 +33,7 @@ const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 /// The phase of the broker between start and stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Phase {
+pub enum LifecyclePhase {
     /// Opening the store.
     Starting = 0,
     /// Serving all requests.
@@ -45,21 +45,21 @@ pub enum Phase {
 }
 
 /// The broker itself.
-pub struct Node {
+pub struct BrokerNode {
     /// The settings with which it was started.
-    pub settings: Settings,
+    pub settings: BrokerSettings,
     /// The clock, which tests can replace.
     pub clock: Arc<dyn Clock>,
     /// Its role in its group.
-    pub role: RoleHolder,
+    pub role: RoleWatch,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
     /// Counters of `/metrics`.
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<BrokerMetrics>,
     /// Requests registrations with the name servers.
     pub registrar: Registrar,
     /// Certificates, and whether connections are encrypted.
-    pub tls: Arc<Tls>,
+    pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
     pub acl: Option<Arc<PlainAcl>>,
     /// Time of the start, in ms since 1970.
@@ -85,20 +85,20 @@ pub struct Node {
     connection_closed: Notify,
 }
 
-/// The parts from which a [`Node`] is created.
-pub struct Parts {
+/// The parts from which a [`BrokerNode`] is created.
+pub struct BrokerNodeParts {
     /// The settings with which the broker was started.
-    pub settings: Settings,
+    pub settings: BrokerSettings,
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The first role.
-    pub role: RoleNow,
+    pub role: RoleState,
     /// Upstream's statistics.
     pub stats: Arc<BrokerStatsManager>,
     /// Requests registrations with the name servers.
     pub registrar: Registrar,
     /// Certificates, and whether connections are encrypted.
-    pub tls: Arc<Tls>,
+    pub tls: Arc<TlsContext>,
     /// Accounts and their permissions, if `aclEnable` is set.
     pub acl: Option<Arc<PlainAcl>>,
     /// The address on which the broker listens, with its real port.
@@ -107,10 +107,10 @@ pub struct Parts {
     pub ha_port: u16,
 }
 
-impl Node {
+impl BrokerNode {
     /// Creates the node in the phase `Starting`.
-    pub fn new(parts: Parts) -> Self {
-        let Parts {
+    pub fn new(parts: BrokerNodeParts) -> Self {
+        let BrokerNodeParts {
             settings,
             clock,
             role,
@@ -124,9 +124,9 @@ impl Node {
         let raw = &settings.raw;
         let store_host = SocketAddr::new(settings.advertised, listen_address.port());
         Self {
-            role: RoleHolder::new(role),
+            role: RoleWatch::new(role),
             stats,
-            metrics: Arc::new(Metrics::default()),
+            metrics: Arc::new(BrokerMetrics::default()),
             registrar,
             tls,
             acl,
@@ -144,7 +144,7 @@ impl Node {
             unique_key_prefix: unique_key_prefix(settings.advertised),
             unique_key_counter: AtomicU32::new(0),
             in_memory_total: store::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
-            phase: AtomicU8::new(Phase::Starting as u8),
+            phase: AtomicU8::new(LifecyclePhase::Starting as u8),
             open_connections: AtomicUsize::new(0),
             connection_closed: Notify::new(),
             settings,
@@ -210,41 +210,41 @@ impl Node {
 
     /// Whether this broker is the master of its group.
     pub fn is_master(&self) -> bool {
-        self.role.role() == Role::Master
+        self.role.role() == ReplicaRole::Master
     }
 
     /// The current phase.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> LifecyclePhase {
         match self.phase.load(Ordering::Acquire) {
-            0 => Phase::Starting,
-            1 => Phase::Running,
-            2 => Phase::Draining,
-            _ => Phase::Stopped,
+            0 => LifecyclePhase::Starting,
+            1 => LifecyclePhase::Running,
+            2 => LifecyclePhase::Draining,
+            _ => LifecyclePhase::Stopped,
         }
     }
 
     /// Enters a phase. Returns false if the broker is already in this phase or a later one.
-    pub fn enter(&self, phase: Phase) -> bool {
+    pub fn enter(&self, phase: LifecyclePhase) -> bool {
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
     /// Why a master does not serve yet, while it asks its slaves for what it may have lost.
-    pub fn unsettled(&self) -> Option<String> {
+    pub fn catch_up_reason(&self) -> Option<String> {
         self.unsettled.lock().clone()
     }
 
-    /// Sets the reason that [`Self::unsettled`] returns.
-    pub fn set_unsettled(&self, reason: Option<String>) {
+    /// Sets the reason that [`Self::catch_up_reason`] returns.
+    pub fn set_catch_up_reason(&self, reason: Option<String>) {
         *self.unsettled.lock() = reason;
     }
 
     /// Whether slaves may connect to a master that does not serve yet.
-    pub fn may_be_followed(&self) -> bool {
+    pub fn accepts_slaves(&self) -> bool {
         self.may_be_followed.load(Ordering::Acquire)
     }
 
     /// From now on slaves may connect.
-    pub fn let_follow(&self) {
+    pub fn allow_slaves(&self) {
         self.may_be_followed.store(true, Ordering::Release);
     }
 
@@ -315,7 +315,7 @@ impl Node {
     }
 
     /// Waits until all connections are closed.
-    pub async fn no_connections(&self) {
+    pub async fn wait_connections_closed(&self) {
         loop {
             let closed = self.connection_closed.notified();
             if self.open_connections() == 0 {

@@ -9,10 +9,10 @@ use protocol::body::TopicConfig;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Longest delay of an answer that waits for the registration of a new topic.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the registration thread.
-pub enum Command {
+pub enum RegistrarCommand {
     /// These topics have changed. The number counts such requests.
     Topics(Vec<String>, u64),
     /// A send has created this topic. Create it on every other master of the cluster, too.
@@ -26,8 +26,8 @@ pub enum Command {
 /// Requests registrations. It is cheap to clone and never blocks.
 #[derive(Clone)]
 pub struct Registrar {
-    commands: mpsc::UnboundedSender<Command>,
-    state: Arc<State>,
+    commands: mpsc::UnboundedSender<RegistrarCommand>,
+    state: Arc<RegistrationState>,
 }
 
 impl std::fmt::Debug for Registrar {
@@ -40,7 +40,7 @@ impl std::fmt::Debug for Registrar {
 
 /// What other threads may know about registrations.
 #[derive(Debug, Default)]
-pub struct State {
+pub struct RegistrationState {
     /// Number of name servers that accepted the last registration.
     pub registered: AtomicUsize,
     /// Number of name servers whose address is known.
@@ -57,7 +57,7 @@ pub struct State {
     pub last_error: Mutex<Option<String>>,
 }
 
-impl State {
+impl RegistrationState {
     /// Number of name servers that accepted the last registration.
     pub fn registered(&self) -> usize {
         self.registered.load(Ordering::Acquire)
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Whether a name server has ever accepted a registration.
-    pub fn ever(&self) -> bool {
+    pub fn ever_registered(&self) -> bool {
         self.ever.load(Ordering::Acquire)
     }
 
@@ -80,24 +80,24 @@ impl State {
 }
 
 /// The data for the registration thread, before it is started.
-pub struct Pending {
+pub struct RegistrarReceiver {
     /// Requests to the thread.
-    pub commands: mpsc::UnboundedReceiver<Command>,
+    pub commands: mpsc::UnboundedReceiver<RegistrarCommand>,
     /// The state that the thread updates.
-    pub state: Arc<State>,
+    pub state: Arc<RegistrationState>,
 }
 
 impl Registrar {
     /// Creates the handle, and the data for the thread.
-    pub fn new() -> (Self, Pending) {
+    pub fn new() -> (Self, RegistrarReceiver) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let state = Arc::new(State::default());
+        let state = Arc::new(RegistrationState::default());
         (
             Self {
                 commands: sender,
                 state: Arc::clone(&state),
             },
-            Pending {
+            RegistrarReceiver {
                 commands: receiver,
                 state,
             },
@@ -107,17 +107,17 @@ impl Registrar {
     /// Reports that these topics are new or have changed. They are registered at once.
     pub fn topics_changed(&self, topics: Vec<String>) {
         let number = self.state.asked.fetch_add(1, Ordering::AcqRel) + 1;
-        let _ = self.commands.send(Command::Topics(topics, number));
+        let _ = self.commands.send(RegistrarCommand::Topics(topics, number));
     }
 
     /// Whether every registered name server has all topic changes so far.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         self.state.settled.load(Ordering::Acquire) >= self.state.asked.load(Ordering::Acquire)
     }
 
     /// Waits until every registered name server has all topic changes so far, but only for a limited time. A client
     /// that gets a success asks the name servers next.
-    pub async fn settled(&self) {
+    pub async fn wait_up_to_date(&self) {
         let wanted = self.state.asked.load(Ordering::Acquire);
         let settled = async {
             loop {
@@ -128,28 +128,28 @@ impl Registrar {
                 moved.await;
             }
         };
-        let _ = tokio::time::timeout(SETTLE_TIMEOUT, settled).await;
+        let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, settled).await;
     }
 
     /// Reports that a send has created this topic. It is then created on every other master of the cluster, too.
     pub fn created_by_send(&self, topic: TopicConfig) {
-        let _ = self.commands.send(Command::Spread(topic));
+        let _ = self.commands.send(RegistrarCommand::Spread(topic));
     }
 
     /// Requests a complete registration now.
     pub fn register_all(&self) {
-        let _ = self.commands.send(Command::All);
+        let _ = self.commands.send(RegistrarCommand::All);
     }
 
     /// The state of registrations.
-    pub fn state(&self) -> &Arc<State> {
+    pub fn state(&self) -> &Arc<RegistrationState> {
         &self.state
     }
 
     /// Unregisters from every name server and ends the thread. Later requests are ignored.
     pub async fn stop(&self) {
         let (done, wait) = oneshot::channel();
-        if self.commands.send(Command::Stop(done)).is_ok() {
+        if self.commands.send(RegistrarCommand::Stop(done)).is_ok() {
             let _ = wait.await;
         }
     }

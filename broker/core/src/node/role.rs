@@ -11,7 +11,7 @@ use crate::config::{BrokerConfig, BrokerRole};
 /// The role of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Role {
+pub enum ReplicaRole {
     /// Accepts sends. The others of its group copy its log.
     Master = 0,
     /// Copies a master's log and refuses sends.
@@ -20,7 +20,7 @@ pub enum Role {
     Undecided = 2,
 }
 
-impl Role {
+impl ReplicaRole {
     /// The name for metrics.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -42,9 +42,9 @@ pub struct MasterAddress {
 
 /// A role with its details. It is replaced as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RoleNow {
+pub struct RoleState {
     /// Master, slave, or undecided.
-    pub role: Role,
+    pub role: ReplicaRole,
     /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
     pub broker_id: i64,
     /// Whether a master acknowledges only messages that are copied (`SYNC_MASTER`).
@@ -55,12 +55,12 @@ pub struct RoleNow {
     pub term: u64,
 }
 
-impl RoleNow {
+impl RoleState {
     /// The role according to the configuration.
     pub fn configured(config: &BrokerConfig) -> Self {
         if config.enable_dleger_commit_log {
             return Self {
-                role: Role::Undecided,
+                role: ReplicaRole::Undecided,
                 broker_id: -1,
                 sync: true,
                 master: MasterAddress::default(),
@@ -68,13 +68,13 @@ impl RoleNow {
             };
         }
         let role = match config.broker_role {
-            BrokerRole::Slave => Role::Slave,
-            BrokerRole::AsyncMaster | BrokerRole::SyncMaster => Role::Master,
+            BrokerRole::Slave => ReplicaRole::Slave,
+            BrokerRole::AsyncMaster | BrokerRole::SyncMaster => ReplicaRole::Master,
         };
         Self {
             role,
             broker_id: match role {
-                Role::Slave => config.broker_id,
+                ReplicaRole::Slave => config.broker_id,
                 _ => 0,
             },
             sync: config.broker_role == BrokerRole::SyncMaster,
@@ -86,15 +86,15 @@ impl RoleNow {
 
 /// Holds the current role and notifies of changes.
 #[derive(Debug)]
-pub struct RoleHolder {
-    now: watch::Sender<Arc<RoleNow>>,
-    /// [`RoleNow::role`] as an atomic, for reads in every request.
+pub struct RoleWatch {
+    now: watch::Sender<Arc<RoleState>>,
+    /// [`RoleState::role`] as an atomic, for reads in every request.
     role: AtomicU8,
 }
 
-impl RoleHolder {
+impl RoleWatch {
     /// Begins with this role.
-    pub fn new(first: RoleNow) -> Self {
+    pub fn new(first: RoleState) -> Self {
         Self {
             role: AtomicU8::new(first.role as u8),
             now: watch::Sender::new(Arc::new(first)),
@@ -102,28 +102,28 @@ impl RoleHolder {
     }
 
     /// The current role with its details.
-    pub fn now(&self) -> Arc<RoleNow> {
+    pub fn current(&self) -> Arc<RoleState> {
         Arc::clone(&self.now.borrow())
     }
 
     /// The current role without details and without a lock.
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> ReplicaRole {
         match self.role.load(Ordering::Acquire) {
-            0 => Role::Master,
-            1 => Role::Slave,
-            _ => Role::Undecided,
+            0 => ReplicaRole::Master,
+            1 => ReplicaRole::Slave,
+            _ => ReplicaRole::Undecided,
         }
     }
 
     /// Sets the role. Subscribers are notified if it has changed.
-    pub fn set(&self, next: RoleNow) {
+    pub fn set(&self, next: RoleState) {
         self.update(|now| *now = next);
     }
 
     /// Changes a part of the role under the lock.
-    pub fn update(&self, change: impl FnOnce(&mut RoleNow)) {
+    pub fn update(&self, change: impl FnOnce(&mut RoleState)) {
         self.now.send_if_modified(|now| {
-            let mut next = RoleNow::clone(now);
+            let mut next = RoleState::clone(now);
             change(&mut next);
             let changed = **now != next;
             if changed {
@@ -135,7 +135,7 @@ impl RoleHolder {
     }
 
     /// Receives every change of the role.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<RoleNow>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<RoleState>> {
         self.now.subscribe()
     }
 }
@@ -146,14 +146,14 @@ mod tests {
 
     #[test]
     fn only_a_change_is_told() {
-        let slave = RoleNow {
-            role: Role::Slave,
+        let slave = RoleState {
+            role: ReplicaRole::Slave,
             broker_id: 1,
             sync: false,
             master: MasterAddress::default(),
             term: 0,
         };
-        let holder = RoleHolder::new(slave.clone());
+        let holder = RoleWatch::new(slave.clone());
         let mut told = holder.subscribe();
         holder.set(slave);
         assert!(!told.has_changed().unwrap());
@@ -163,8 +163,8 @@ mod tests {
             told.borrow_and_update().master.ha_address.as_deref(),
             Some("10.0.0.1:10912")
         );
-        assert_eq!(holder.role(), Role::Slave);
-        holder.update(|now| now.role = Role::Undecided);
-        assert_eq!(holder.role(), Role::Undecided);
+        assert_eq!(holder.role(), ReplicaRole::Slave);
+        holder.update(|now| now.role = ReplicaRole::Undecided);
+        assert_eq!(holder.role(), ReplicaRole::Undecided);
     }
 }

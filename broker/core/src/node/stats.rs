@@ -22,15 +22,15 @@ pub const BROKER_GET_NUMS: &str = "BROKER_GET_NUMS";
 
 /// Number of samples in each window, as in upstream's `StatsItem`: a minute in steps of 10 s, an hour in steps of 10
 /// min, a day in steps of 1 h.
-const MINUTE: Window = Window {
+const MINUTE: StatsWindow = StatsWindow {
     step_ms: 10_000,
     samples: 7,
 };
-const HOUR: Window = Window {
+const HOUR: StatsWindow = StatsWindow {
     step_ms: 600_000,
     samples: 7,
 };
-const DAY: Window = Window {
+const DAY: StatsWindow = StatsWindow {
     step_ms: 3_600_000,
     samples: 25,
 };
@@ -42,7 +42,7 @@ const TOTAL_SAMPLES: usize = 601;
 /// day).
 const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
-struct Window {
+struct StatsWindow {
     step_ms: i64,
     samples: usize,
 }
@@ -52,21 +52,21 @@ struct Window {
 pub struct StatsItem {
     value: AtomicU64,
     times: AtomicU64,
-    history: Mutex<History>,
+    history: Mutex<StatsHistory>,
 }
 
 #[derive(Debug, Default)]
-struct History {
-    minute: VecDeque<Snapshot>,
-    hour: VecDeque<Snapshot>,
-    day: VecDeque<Snapshot>,
+struct StatsHistory {
+    minute: VecDeque<StatsSample>,
+    hour: VecDeque<StatsSample>,
+    day: VecDeque<StatsSample>,
     began_at_ms: i64,
     changed_at_ms: i64,
     last_value: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Snapshot {
+struct StatsSample {
     at_ms: i64,
     value: u64,
     times: u64,
@@ -84,7 +84,7 @@ impl StatsItem {
 
     /// Stores the samples that are due. Returns false if the item has not changed for a day.
     fn sample(&self, now_ms: i64) -> bool {
-        let now = Snapshot {
+        let now = StatsSample {
             at_ms: now_ms,
             value: self.value.load(Relaxed),
             times: self.times.load(Relaxed),
@@ -97,7 +97,7 @@ impl StatsItem {
             history.last_value = now.value;
             history.changed_at_ms = now_ms;
         }
-        let History {
+        let StatsHistory {
             minute,
             hour,
             day,
@@ -116,7 +116,10 @@ impl StatsItem {
         now_ms - *changed_at_ms < UNUSED_AFTER_MS
     }
 
-    fn rate(&self, window: impl FnOnce(&History) -> &VecDeque<Snapshot>) -> BrokerStatsItem {
+    fn rate(
+        &self,
+        window: impl FnOnce(&StatsHistory) -> &VecDeque<StatsSample>,
+    ) -> BrokerStatsItem {
         let history = self.history.lock();
         let list = window(&history);
         let (Some(first), Some(last)) = (list.front(), list.back()) else {
@@ -154,14 +157,14 @@ impl StatsItem {
     }
 }
 
-impl Window {
+impl StatsWindow {
     /// Adds a sample when a step has passed. A new list begins with a zero one step earlier, as in upstream, so that
     /// the first samples count.
-    fn push(&self, list: &mut VecDeque<Snapshot>, now: Snapshot) {
+    fn push(&self, list: &mut VecDeque<StatsSample>, now: StatsSample) {
         match list.back() {
             Some(last) if now.at_ms - last.at_ms < self.step_ms => return,
             Some(_) => {}
-            None => list.push_back(Snapshot {
+            None => list.push_back(StatsSample {
                 at_ms: now.at_ms - self.step_ms,
                 value: 0,
                 times: 0,
@@ -188,24 +191,24 @@ pub struct GroupStats {
     get_size: Arc<StatsItem>,
 }
 
-type ItemsByKey = HashMap<Box<str>, Arc<StatsItem>>;
+type StatsItemsByKey = HashMap<Box<str>, Arc<StatsItem>>;
 
 #[derive(Debug)]
 pub struct BrokerStatsManager {
-    items: RwLock<HashMap<&'static str, ItemsByKey>>,
+    items: RwLock<HashMap<&'static str, StatsItemsByKey>>,
     broker_put: Arc<StatsItem>,
     broker_get: Arc<StatsItem>,
-    totals: Totals,
+    totals: BrokerTotals,
     samples: Mutex<VecDeque<TotalsSnapshot>>,
-    mornings: Mutex<Mornings>,
+    mornings: Mutex<MidnightTotals>,
     items_sampled_at_ms: AtomicI64,
-    /// [`Self::quiet_ms`] counts from here at the earliest.
+    /// [`Self::idle_ms`] counts from here at the earliest.
     quiet_from_ms: AtomicI64,
 }
 
 /// Totals since the start, for the runtime information.
 #[derive(Debug, Default)]
-pub struct Totals {
+pub struct BrokerTotals {
     put_times: AtomicU64,
     put_size: AtomicU64,
     put_failed: AtomicU64,
@@ -226,7 +229,7 @@ struct TotalsSnapshot {
 
 /// Totals at the last two midnights (upstream `BrokerStats`).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Mornings {
+pub struct MidnightTotals {
     day: i64,
     pub put_yesterday: u64,
     pub put_today: u64,
@@ -236,9 +239,9 @@ pub struct Mornings {
 
 /// Rates over 10, 60 and 600 s.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Tps(pub [f64; 3]);
+pub struct TpsRates(pub [f64; 3]);
 
-impl std::fmt::Display for Tps {
+impl std::fmt::Display for TpsRates {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [ten, minute, ten_minutes] = self.0;
         write!(f, "{ten:?} {minute:?} {ten_minutes:?}")
@@ -252,7 +255,7 @@ impl BrokerStatsManager {
             items: RwLock::default(),
             broker_put: Arc::default(),
             broker_get: Arc::default(),
-            totals: Totals::default(),
+            totals: BrokerTotals::default(),
             samples: Mutex::default(),
             mornings: Mutex::default(),
             items_sampled_at_ms: AtomicI64::new(0),
@@ -360,7 +363,7 @@ impl BrokerStatsManager {
         self.existing(name, key).map_or(0, |item| item.value())
     }
 
-    pub fn forget_topic(&self, topic: &str) {
+    pub fn remove_topic(&self, topic: &str) {
         let mut items = self.items.write();
         for name in [TOPIC_PUT_NUMS, TOPIC_PUT_SIZE] {
             if let Some(keys) = items.get_mut(name) {
@@ -377,7 +380,7 @@ impl BrokerStatsManager {
         }
     }
 
-    pub fn forget_group(&self, group: &str) {
+    pub fn remove_group(&self, group: &str) {
         let mut items = self.items.write();
         for name in [GROUP_GET_NUMS, GROUP_GET_SIZE, SNDBCK_PUT_NUMS] {
             if let Some(keys) = items.get_mut(name) {
@@ -454,12 +457,12 @@ impl BrokerStatsManager {
         mornings.day = day;
     }
 
-    fn tps(&self, of: impl Fn(&TotalsSnapshot) -> u64) -> Tps {
+    fn tps(&self, of: impl Fn(&TotalsSnapshot) -> u64) -> TpsRates {
         let samples = self.samples.lock();
         let Some(last) = samples.back() else {
-            return Tps::default();
+            return TpsRates::default();
         };
-        Tps([10, 60, 600].map(|seconds| {
+        TpsRates([10, 60, 600].map(|seconds| {
             let first = samples
                 .iter()
                 .rev()
@@ -475,28 +478,28 @@ impl BrokerStatsManager {
         }))
     }
 
-    pub fn put_tps(&self) -> Tps {
+    pub fn put_tps(&self) -> TpsRates {
         self.tps(|sample| sample.put)
     }
 
-    pub fn get_found_tps(&self) -> Tps {
+    pub fn get_found_tps(&self) -> TpsRates {
         self.tps(|sample| sample.found)
     }
 
-    pub fn get_miss_tps(&self) -> Tps {
+    pub fn get_miss_tps(&self) -> TpsRates {
         self.tps(|sample| sample.miss)
     }
 
-    pub fn get_total_tps(&self) -> Tps {
+    pub fn get_total_tps(&self) -> TpsRates {
         self.tps(|sample| sample.found + sample.miss)
     }
 
-    pub fn get_transferred_tps(&self) -> Tps {
+    pub fn get_transferred_tps(&self) -> TpsRates {
         self.tps(|sample| sample.transferred)
     }
 
     /// For how long no message was stored, as far as there are samples.
-    pub fn quiet_ms(&self) -> i64 {
+    pub fn idle_ms(&self) -> i64 {
         let samples = self.samples.lock();
         let Some(last) = samples.back().filter(|last| last.put == self.put_total()) else {
             return 0;
@@ -507,8 +510,8 @@ impl BrokerStatsManager {
         (last.at_ms - from).max(0)
     }
 
-    /// Lets [`Self::quiet_ms`] begin again, because clients have not heard yet that they should send elsewhere.
-    pub fn begin_quiet(&self) {
+    /// Lets [`Self::idle_ms`] begin again, because clients have not heard yet that they should send elsewhere.
+    pub fn reset_idle_time(&self) {
         let now_ms = self.samples.lock().back().map_or(0, |last| last.at_ms);
         self.quiet_from_ms.store(now_ms, Relaxed);
     }
@@ -536,7 +539,7 @@ impl BrokerStatsManager {
         self.totals.get_time_max_ms.load(Relaxed)
     }
 
-    pub fn mornings(&self) -> Mornings {
+    pub fn midnight_totals(&self) -> MidnightTotals {
         *self.mornings.lock()
     }
 
@@ -639,8 +642,11 @@ mod tests {
             stats.put(&topic, if second > 110 { 5 } else { 1 }, 1);
             stats.tick(ms(second * 1000), 1);
         }
-        assert_eq!(stats.put_tps(), Tps([5.0, 100.0 / 60.0, 160.0 / 120.0]));
-        assert_eq!(Tps([0.0, 1.5, 2.0]).to_string(), "0.0 1.5 2.0");
+        assert_eq!(
+            stats.put_tps(),
+            TpsRates([5.0, 100.0 / 60.0, 160.0 / 120.0])
+        );
+        assert_eq!(TpsRates([0.0, 1.5, 2.0]).to_string(), "0.0 1.5 2.0");
     }
 
     #[test]
@@ -648,17 +654,17 @@ mod tests {
         let stats = BrokerStatsManager::new("C");
         let topic = stats.topic("T");
         let tick = |second: i64| stats.tick(ms(second * 1000), 1);
-        assert_eq!(stats.quiet_ms(), 0);
+        assert_eq!(stats.idle_ms(), 0);
         (1..=5).for_each(tick);
-        assert_eq!(stats.quiet_ms(), 4_000);
+        assert_eq!(stats.idle_ms(), 4_000);
         stats.put(&topic, 1, 1);
-        assert_eq!(stats.quiet_ms(), 0);
+        assert_eq!(stats.idle_ms(), 0);
         (6..=9).for_each(tick);
-        assert_eq!(stats.quiet_ms(), 3_000);
-        stats.begin_quiet();
-        assert_eq!(stats.quiet_ms(), 0);
+        assert_eq!(stats.idle_ms(), 3_000);
+        stats.reset_idle_time();
+        assert_eq!(stats.idle_ms(), 0);
         (10..=11).for_each(tick);
-        assert_eq!(stats.quiet_ms(), 2_000);
+        assert_eq!(stats.idle_ms(), 2_000);
     }
 
     #[test]
@@ -670,7 +676,7 @@ mod tests {
         stats.tick(ms(1000), 2);
         stats.put(&topic, 4, 1);
         stats.tick(ms(2000), 3);
-        let mornings = stats.mornings();
+        let mornings = stats.midnight_totals();
         assert_eq!(
             (
                 mornings.put_yesterday,
@@ -691,7 +697,7 @@ mod tests {
         assert!(stats.data(TOPIC_PUT_NUMS, "dropped").is_none());
         stats.put(&kept, 1, 1);
         assert!(stats.data(TOPIC_PUT_NUMS, "kept").is_some());
-        stats.forget_topic("kept");
+        stats.remove_topic("kept");
         assert!(stats.data(TOPIC_PUT_NUMS, "kept").is_none());
     }
 }

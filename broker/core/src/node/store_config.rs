@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use store::StoreConfig;
 
-use crate::config::{BrokerConfig, FlushDiskType, Settings};
+use crate::config::{BrokerConfig, BrokerSettings, FlushDiskType};
 
 /// The store's settings for these keys.
-pub fn store_config(settings: &Settings, raw: &BrokerConfig) -> StoreConfig {
+pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfig {
     fn ms(value: i32) -> Duration {
         Duration::from_millis(u64::try_from(value).unwrap_or(0))
     }

@@ -2,7 +2,7 @@
 //! and is sent when the watermark of its level has passed this position. A connection is woken once for all its answers
 //! that are ready.
 //!
-//! For the reason why no answer is forgotten see [`store::Waiters`].
+//! For the reason why no answer is forgotten see [`store::WatermarkWaiters`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -14,10 +14,10 @@ use bytes::BytesMut;
 use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
 use protocol::{RemotingCommand, SerializeType, response_code};
 use remoting::Connection;
-use store::{Waiters, Watermarks};
+use store::{WatermarkWaiters, Watermarks};
 use tokio::sync::Notify;
 
-use crate::metrics::Metrics;
+use crate::metrics::BrokerMetrics;
 
 /// If more than this many bytes wait to be flushed, answers of sends that need no flush are delayed, too. So senders
 /// slow down to the speed of the disk, before they reach the limit at which the store refuses messages
@@ -29,12 +29,12 @@ const NOT_REPLICATED: &str =
     "the message is stored, but too few slaves have acknowledged it within slaveTimeout";
 
 /// Remark if the dledger group lost its leader while the send was waiting.
-const IN_DOUBT: &str =
+const COMMIT_UNKNOWN_REMARK: &str =
     "the group is changing its leader: it is not known whether the message is stored";
 
 /// What must have happened to a message before its send is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum AckLevel {
     /// The message is in the page cache and in its queue, so that a client that then reads finds it.
     Confirmed,
     /// The message is also on disk.
@@ -45,7 +45,7 @@ pub enum Level {
     FlushedReplicated,
 }
 
-impl Level {
+impl AckLevel {
     /// Levels that do not depend on slaves.
     const LOCAL: [Self; 2] = [Self::Confirmed, Self::Flushed];
     /// Levels that depend on slaves.
@@ -68,7 +68,7 @@ impl Level {
 
 /// The content of an answer, besides its response code.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum AckPayload {
     /// The message id and queue offset of one message.
     Message,
     /// Like `Message`, for a batch. Contains the positions of all messages except the first.
@@ -82,25 +82,25 @@ pub enum Said {
     /// The complete frame, for a request that is no send.
     Frame(Box<BytesMut>),
     /// Nothing is sent. A waiting task gets the code and the remark.
-    Told(Arc<Told>),
+    Told(Arc<AckNotifier>),
 }
 
 /// The outcome for a task that waits for the log.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct AckNotifier {
     outcome: OnceLock<(i32, Option<String>)>,
     told: Notify,
 }
 
-impl PartialEq for Told {
+impl PartialEq for AckNotifier {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-impl Eq for Told {}
+impl Eq for AckNotifier {}
 
-impl Told {
+impl AckNotifier {
     fn tell(&self, code: i32, remark: Option<&str>) {
         let _ = self.outcome.set((code, remark.map(str::to_owned)));
         self.told.notify_one();
@@ -119,7 +119,7 @@ impl Told {
 
 /// The waiting answer to a send.
 #[derive(Debug)]
-pub struct SendAnswer {
+pub struct SendAck {
     /// The opaque of the request.
     pub opaque: i32,
     /// The header format of the request.
@@ -133,35 +133,35 @@ pub struct SendAnswer {
     /// Position of the (first) message in the log.
     pub phy_offset: u64,
     /// The content of the answer.
-    pub said: Said,
+    pub said: AckPayload,
     /// End of the last message in the log.
     pub end: u64,
     /// Bytes of the request, which count as in flight until the answer is sent.
     pub bytes: usize,
     /// When the request was read.
     pub started: Instant,
-    /// The value of [`AckTable::era`] before the message was appended.
+    /// The value of [`AckTable::epoch`] before the message was appended.
     pub era: u64,
 }
 
 /// The answer to a send, and the level for which it must wait.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingAck {
     /// The level for which it must wait.
-    pub level: Level,
+    pub level: AckLevel,
     /// The answer.
-    pub answer: SendAnswer,
+    pub answer: SendAck,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedAck {
     connection: Arc<Connection>,
-    answer: SendAnswer,
+    answer: SendAck,
 }
 
 /// Writes answers to sends. It has the parts that are equal in all of them.
 #[derive(Debug)]
-pub struct AnswerWriter {
+pub struct SendResponseEncoder {
     /// Host and port in upper-case hexadecimal digits, with which each message id begins.
     host: String,
     region: String,
@@ -169,7 +169,7 @@ pub struct AnswerWriter {
     usual: SendResponseTemplate,
 }
 
-impl AnswerWriter {
+impl SendResponseEncoder {
     /// For messages that are stored with this host.
     pub fn new(store_host: SocketAddr, region: &str, trace_on: bool) -> Self {
         let mut host = String::new();
@@ -203,21 +203,21 @@ impl AnswerWriter {
     pub fn write(
         &self,
         out: &mut BytesMut,
-        answer: &SendAnswer,
+        answer: &SendAck,
         code: i32,
         remark: Option<&str>,
         ids: &mut String,
     ) {
         let remark = match code {
-            response_code::SYSTEM_ERROR => remark.or(Some(IN_DOUBT)),
+            response_code::SYSTEM_ERROR => remark.or(Some(COMMIT_UNKNOWN_REMARK)),
             _ => remark,
         };
         let usual = code == response_code::SUCCESS
             && answer.serialize_type == SerializeType::Json
-            && answer.said == Said::Message
+            && answer.said == AckPayload::Message
             && remark.is_none();
         if usual {
-            let SendAnswer {
+            let SendAck {
                 opaque,
                 phy_offset,
                 queue_id,
@@ -229,26 +229,26 @@ impl AnswerWriter {
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
         match &answer.said {
-            Said::Frame(frame) if code == response_code::SUCCESS => {
+            AckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
             }
-            Said::Told(told) => return told.tell(code, remark),
+            AckPayload::Told(told) => return told.tell(code, remark),
             _ => {}
         }
         ids.clear();
         self.push_id(ids, answer.phy_offset);
         let (mut transaction_id, mut recall_handle) = (None, None);
         match &answer.said {
-            Said::Message => {}
-            Said::Batch(more) => {
+            AckPayload::Message => {}
+            AckPayload::Batch(more) => {
                 for offset in more {
                     ids.push(',');
                     self.push_id(ids, *offset);
                 }
             }
-            Said::HalfMessage(id) => transaction_id = Some(&**id),
-            Said::Waiting(handle) => recall_handle = Some(&**handle),
-            Said::Done | Said::Frame(_) | Said::Told(_) => {
+            AckPayload::HalfMessage(id) => transaction_id = Some(&**id),
+            AckPayload::Waiting(handle) => recall_handle = Some(&**handle),
+            AckPayload::Done | AckPayload::Frame(_) | AckPayload::Told(_) => {
                 let ended = RemotingCommand {
                     opaque: answer.opaque,
                     serialize_type: answer.serialize_type,
@@ -280,26 +280,26 @@ impl AnswerWriter {
 /// All waiting answers.
 #[derive(Debug)]
 pub struct AckTable {
-    confirmed: Waiters<Waiting>,
-    flushed: Waiters<Waiting>,
-    replicated: Waiters<Waiting>,
-    flushed_replicated: Waiters<Waiting>,
+    confirmed: WatermarkWaiters<QueuedAck>,
+    flushed: WatermarkWaiters<QueuedAck>,
+    replicated: WatermarkWaiters<QueuedAck>,
+    flushed_replicated: WatermarkWaiters<QueuedAck>,
     /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
     replicates: AtomicBool,
     bytes: AtomicI64,
     era: AtomicU64,
-    writer: ArcSwap<AnswerWriter>,
-    metrics: Arc<Metrics>,
+    writer: ArcSwap<SendResponseEncoder>,
+    metrics: Arc<BrokerMetrics>,
 }
 
 impl AckTable {
     /// Creates an empty table.
-    pub fn new(writer: AnswerWriter, metrics: Arc<Metrics>) -> Self {
+    pub fn new(writer: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
         Self {
-            confirmed: Waiters::default(),
-            flushed: Waiters::default(),
-            replicated: Waiters::default(),
-            flushed_replicated: Waiters::default(),
+            confirmed: WatermarkWaiters::default(),
+            flushed: WatermarkWaiters::default(),
+            replicated: WatermarkWaiters::default(),
+            flushed_replicated: WatermarkWaiters::default(),
             replicates: AtomicBool::new(false),
             bytes: AtomicI64::new(0),
             era: AtomicU64::new(0),
@@ -309,12 +309,12 @@ impl AckTable {
     }
 
     /// The current writer of answers.
-    pub fn writer(&self) -> arc_swap::Guard<Arc<AnswerWriter>> {
+    pub fn writer(&self) -> arc_swap::Guard<Arc<SendResponseEncoder>> {
         self.writer.load()
     }
 
     /// Sets a new writer, because `regionId` or `traceOn` has changed.
-    pub fn set_writer(&self, writer: AnswerWriter) {
+    pub fn set_writer(&self, writer: SendResponseEncoder) {
         self.writer.store(Arc::new(writer));
     }
 
@@ -325,7 +325,7 @@ impl AckTable {
 
     /// Number of waiting answers.
     pub fn waiting(&self) -> usize {
-        let levels = Level::LOCAL.into_iter().chain(Level::REPLICATED);
+        let levels = AckLevel::LOCAL.into_iter().chain(AckLevel::REPLICATED);
         levels.map(|level| self.queue(level).len()).sum()
     }
 
@@ -333,35 +333,35 @@ impl AckTable {
     /// answer if that is already so.
     pub fn wait(
         &self,
-        level: Level,
+        level: AckLevel,
         connection: &Arc<Connection>,
-        answer: SendAnswer,
+        answer: SendAck,
         reached: impl Fn() -> u64,
-    ) -> Option<SendAnswer> {
-        if Level::REPLICATED.contains(&level) {
+    ) -> Option<SendAck> {
+        if AckLevel::REPLICATED.contains(&level) {
             self.replicates.store(true, Ordering::SeqCst);
         }
         let (end, bytes, era) = (answer.end, answer.bytes, answer.era);
-        let waiting = Waiting {
+        let waiting = QueuedAck {
             connection: Arc::clone(connection),
             answer,
         };
         // This is counted first, because another thread may send the answer at any time.
         self.bytes.fetch_add(count(bytes), Ordering::Relaxed);
         connection.begin_waiting(bytes);
-        let current = || match self.era() == era {
+        let current = || match self.epoch() == era {
             true => reached(),
             false => u64::MAX,
         };
         let back = self.queue(level).wait(end, waiting, current)?;
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
         connection.end_waiting(bytes);
-        Some(self.still(back.answer))
+        Some(self.check_epoch(back.answer))
     }
 
     /// Sends every answer whose position is reached.
     pub fn release(&self, marks: &Watermarks, replicated: u64) {
-        for level in Level::LOCAL {
+        for level in AckLevel::LOCAL {
             self.release_queue(level, level.reached(marks, replicated));
         }
         self.release_replicated(marks, replicated);
@@ -372,12 +372,12 @@ impl AckTable {
         if !self.replicates.load(Ordering::SeqCst) {
             return;
         }
-        for level in Level::REPLICATED {
+        for level in AckLevel::REPLICATED {
             self.release_queue(level, level.reached(marks, replicated));
         }
     }
 
-    fn release_queue(&self, level: Level, reached: u64) {
+    fn release_queue(&self, level: AckLevel, reached: u64) {
         let done = self.queue(level).release(reached);
         if !done.is_empty() {
             self.give(done, None);
@@ -390,24 +390,24 @@ impl AckTable {
     }
 
     /// Incremented each time the outcome of the waiting sends becomes unknown.
-    pub fn era(&self) -> u64 {
+    pub fn epoch(&self) -> u64 {
         self.era.load(Ordering::Acquire)
     }
 
     /// Answers all waiting sends with "outcome unknown", because the group's log may lose their messages. Sends that
     /// were appended but are not queued yet get the same answer. Call this before other messages can take their place
     /// in the log.
-    pub fn begin_era(&self) {
+    pub fn begin_epoch(&self) {
         self.era.fetch_add(1, Ordering::AcqRel);
-        self.fail_all(IN_DOUBT);
+        self.fail_all(COMMIT_UNKNOWN_REMARK);
     }
 
     /// Returns the answer, or "outcome unknown" if the era has changed.
-    pub fn still(&self, answer: SendAnswer) -> SendAnswer {
-        if answer.era == self.era() {
+    pub fn check_epoch(&self, answer: SendAck) -> SendAck {
+        if answer.era == self.epoch() {
             return answer;
         }
-        SendAnswer {
+        SendAck {
             code: response_code::SYSTEM_ERROR,
             ..answer
         }
@@ -415,7 +415,7 @@ impl AckTable {
 
     /// Answers all waiting sends with this code.
     pub fn fail_all_with(&self, code: i32, remark: &str) {
-        for level in Level::LOCAL.into_iter().chain(Level::REPLICATED) {
+        for level in AckLevel::LOCAL.into_iter().chain(AckLevel::REPLICATED) {
             let done = self.take(level, |_| true);
             self.give(done, Some((code, remark)));
         }
@@ -426,7 +426,7 @@ impl AckTable {
         if !self.replicates.load(Ordering::SeqCst) {
             return;
         }
-        for level in Level::REPLICATED {
+        for level in AckLevel::REPLICATED {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end > replicated
             });
@@ -440,7 +440,7 @@ impl AckTable {
     /// Answers the sends that still wait for slaves, because no more reports will arrive. Their messages are stored
     /// here, and maybe on a slave.
     pub fn give_up_replicated(&self) {
-        for level in Level::REPLICATED {
+        for level in AckLevel::REPLICATED {
             let done = self.take(level, |_| true);
             self.give(
                 done,
@@ -453,8 +453,8 @@ impl AckTable {
     /// promise no flush.
     pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
         for (level, reached) in [
-            (Level::Confirmed, confirm),
-            (Level::Replicated, confirm.min(replicated)),
+            (AckLevel::Confirmed, confirm),
+            (AckLevel::Replicated, confirm.min(replicated)),
         ] {
             let done = self.take(level, |w| {
                 w.answer.started <= before && w.answer.end <= reached
@@ -465,7 +465,7 @@ impl AckTable {
 
     /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time.
     pub fn expire(&self, before: Instant) {
-        for level in [Level::Flushed, Level::FlushedReplicated] {
+        for level in [AckLevel::Flushed, AckLevel::FlushedReplicated] {
             let done = self.take(level, |w| w.answer.started <= before);
             self.give(
                 done,
@@ -477,11 +477,11 @@ impl AckTable {
         }
     }
 
-    fn take(&self, level: Level, is_done: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+    fn take(&self, level: AckLevel, is_done: impl Fn(&QueuedAck) -> bool) -> Vec<QueuedAck> {
         self.queue(level).take(|_, waiting| is_done(waiting))
     }
 
-    fn give(&self, mut done: Vec<Waiting>, failure: Option<(i32, &str)>) {
+    fn give(&self, mut done: Vec<QueuedAck>, failure: Option<(i32, &str)>) {
         let bytes: usize = done.iter().map(|w| w.answer.bytes).sum();
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
         done.sort_by_key(|w| w.connection.id());
@@ -506,12 +506,12 @@ impl AckTable {
         }
     }
 
-    fn queue(&self, level: Level) -> &Waiters<Waiting> {
+    fn queue(&self, level: AckLevel) -> &WatermarkWaiters<QueuedAck> {
         match level {
-            Level::Confirmed => &self.confirmed,
-            Level::Flushed => &self.flushed,
-            Level::Replicated => &self.replicated,
-            Level::FlushedReplicated => &self.flushed_replicated,
+            AckLevel::Confirmed => &self.confirmed,
+            AckLevel::Flushed => &self.flushed,
+            AckLevel::Replicated => &self.replicated,
+            AckLevel::FlushedReplicated => &self.flushed_replicated,
         }
     }
 }
@@ -527,7 +527,7 @@ mod tests {
     use super::*;
 
     fn table() -> AckTable {
-        let writer = AnswerWriter::new("10.0.0.1:10911".parse().unwrap(), "R", true);
+        let writer = SendResponseEncoder::new("10.0.0.1:10911".parse().unwrap(), "R", true);
         AckTable::new(writer, Arc::default())
     }
 
@@ -538,15 +538,15 @@ mod tests {
         )
     }
 
-    fn answer(opaque: i32, end: u64) -> SendAnswer {
-        SendAnswer {
+    fn answer(opaque: i32, end: u64) -> SendAck {
+        SendAck {
             opaque,
             serialize_type: SerializeType::Json,
             code: response_code::SUCCESS,
             queue_id: 3,
             queue_offset: 7,
             phy_offset: end - 100,
-            said: Said::Message,
+            said: AckPayload::Message,
             end,
             bytes: 100,
             started: Instant::now(),
@@ -583,10 +583,10 @@ mod tests {
         let (table, a) = (table(), connection());
         let end = UNFLUSHED_WHEN_HELD + 1_000;
         let slow = marks(end + 5_000, 0);
-        let reached = || Level::Confirmed.reached(&slow, 0);
+        let reached = || AckLevel::Confirmed.reached(&slow, 0);
         assert!(
             table
-                .wait(Level::Confirmed, &a, answer(1, end), reached)
+                .wait(AckLevel::Confirmed, &a, answer(1, end), reached)
                 .is_none()
         );
         table.release(&slow, 0);
@@ -596,12 +596,12 @@ mod tests {
 
         assert!(
             table
-                .wait(Level::Confirmed, &a, answer(2, end), reached)
+                .wait(AckLevel::Confirmed, &a, answer(2, end), reached)
                 .is_none()
         );
         assert!(
             table
-                .wait(Level::Confirmed, &a, answer(3, end + 9_000), reached)
+                .wait(AckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
                 .is_none()
         );
         table.release_held(slow.confirm, 0, Instant::now());
@@ -615,13 +615,13 @@ mod tests {
         for (who, opaque, end) in [(&a, 1, 200), (&b, 2, 100), (&a, 3, 300)] {
             assert!(
                 table
-                    .wait(Level::Confirmed, who, answer(opaque, end), || 0)
+                    .wait(AckLevel::Confirmed, who, answer(opaque, end), || 0)
                     .is_none()
             );
         }
         assert!(
             table
-                .wait(Level::Flushed, &a, answer(4, 150), || 0)
+                .wait(AckLevel::Flushed, &a, answer(4, 150), || 0)
                 .is_none()
         );
         assert_eq!((table.waiting(), table.bytes_in_flight()), (4, 400));
@@ -637,7 +637,7 @@ mod tests {
     #[test]
     fn a_position_reached_meanwhile_is_not_waited_for() {
         let (table, a) = (table(), connection());
-        let back = table.wait(Level::Confirmed, &a, answer(1, 200), || 200);
+        let back = table.wait(AckLevel::Confirmed, &a, answer(1, 200), || 200);
         assert_eq!(back.map(|a| a.opaque), Some(1));
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
     }
@@ -647,7 +647,7 @@ mod tests {
         let (table, a) = (table(), connection());
         assert!(
             table
-                .wait(Level::Flushed, &a, answer(1, 200), || 0)
+                .wait(AckLevel::Flushed, &a, answer(1, 200), || 0)
                 .is_none()
         );
         table.expire(Instant::now() - Duration::from_secs(1));
@@ -656,7 +656,7 @@ mod tests {
         assert_eq!(sent(&a), [(1, response_code::FLUSH_DISK_TIMEOUT)]);
         assert!(
             table
-                .wait(Level::Confirmed, &a, answer(2, 200), || 0)
+                .wait(AckLevel::Confirmed, &a, answer(2, 200), || 0)
                 .is_none()
         );
         table.fail_all("the disk failed");
@@ -668,8 +668,8 @@ mod tests {
     fn message_ids_are_those_of_upstream() {
         let table = table();
         let mut out = BytesMut::new();
-        let batch = SendAnswer {
-            said: Said::Batch(Box::new([0x1234])),
+        let batch = SendAck {
+            said: AckPayload::Batch(Box::new([0x1234])),
             ..answer(1, 100)
         };
         table
@@ -686,9 +686,9 @@ mod tests {
     #[test]
     fn answers_of_transactions_are_those_of_upstream() {
         let table = table();
-        let written = |said: Said, code: i32| {
+        let written = |said: AckPayload, code: i32| {
             let mut out = BytesMut::new();
-            let answer = SendAnswer {
+            let answer = SendAck {
                 said,
                 ..answer(1, 100)
             };
@@ -696,22 +696,22 @@ mod tests {
             table.writer().write(&mut out, &answer, code, None, ids);
             RemotingCommand::decode(&out[4..]).unwrap()
         };
-        let half = written(Said::HalfMessage("U".into()), response_code::SUCCESS);
+        let half = written(AckPayload::HalfMessage("U".into()), response_code::SUCCESS);
         assert_eq!(half.ext("transactionId"), Some("U"));
         assert_eq!(half.ext("queueOffset"), Some("7"));
-        let ended = written(Said::Done, response_code::SUCCESS);
+        let ended = written(AckPayload::Done, response_code::SUCCESS);
         assert_eq!(
             (ended.code, ended.opaque, ended.ext_fields.len()),
             (0, 1, 0)
         );
-        let late = written(Said::Done, response_code::FLUSH_DISK_TIMEOUT);
+        let late = written(AckPayload::Done, response_code::FLUSH_DISK_TIMEOUT);
         assert_eq!(late.code, response_code::FLUSH_DISK_TIMEOUT);
     }
 
     #[test]
     fn a_replicated_answer_waits_for_slaves_and_with_sync_flush_for_the_disk_as_well() {
         let (table, a) = (table(), connection());
-        for (opaque, level) in [(1, Level::Replicated), (2, Level::FlushedReplicated)] {
+        for (opaque, level) in [(1, AckLevel::Replicated), (2, AckLevel::FlushedReplicated)] {
             assert!(table.wait(level, &a, answer(opaque, 200), || 0).is_none());
         }
         table.release(&marks(300, 0), 199);
@@ -723,7 +723,7 @@ mod tests {
 
         for (opaque, end) in [(3, 200), (4, 300)] {
             let answer = answer(opaque, end);
-            assert!(table.wait(Level::Replicated, &a, answer, || 0).is_none());
+            assert!(table.wait(AckLevel::Replicated, &a, answer, || 0).is_none());
         }
         table.expire_replicated(Instant::now() - Duration::from_secs(1), 200);
         assert_eq!(sent(&a), []);

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 /// The bytes of each group are counted anew after this time.
 const PERIOD: Duration = Duration::from_secs(5);
 /// A group that has read no old messages for this long is forgotten.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const IDLE_GROUP_TTL: Duration = Duration::from_secs(60);
 /// Limit of groups with a threshold of their own.
 const MAX_THRESHOLDS: usize = 10_000;
 /// Limit of pulls that wait because their group has read too much.
@@ -22,7 +22,7 @@ const MAX_HELD: usize = 10_000;
 
 /// How many bytes may be read from the old part of the log in 5 s.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ColdReadLimits {
     /// By one group without a threshold of its own (`cgColdReadThreshold`).
     pub group: i64,
     /// By all groups together (`globalColdReadThreshold`).
@@ -31,13 +31,13 @@ pub struct Limits {
 
 /// See the description of this file.
 #[derive(Debug)]
-pub struct ColdReads {
-    table: Mutex<Table>,
+pub struct ColdReadLimiter {
+    table: Mutex<ColdReadTable>,
     /// One permit for each pull that waits.
     pub held: Arc<Semaphore>,
 }
 
-impl Default for ColdReads {
+impl Default for ColdReadLimiter {
     fn default() -> Self {
         Self {
             table: Mutex::default(),
@@ -47,18 +47,18 @@ impl Default for ColdReads {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct ColdReadTable {
     /// When the current period began, on the monotonic clock.
     begun: Duration,
     /// Bytes that all groups have read in this period.
     all: i64,
-    groups: HashMap<Box<str>, Group>,
+    groups: HashMap<Box<str>, GroupColdReads>,
     /// Thresholds of single groups. They are kept until the broker stops, as in upstream.
     thresholds: BTreeMap<Box<str>, i64>,
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct GroupColdReads {
     /// Bytes in this period.
     bytes: i64,
     last: Duration,
@@ -66,9 +66,9 @@ struct Group {
     first_ms: i64,
 }
 
-impl Table {
+impl ColdReadTable {
     /// Begins another period if it is time.
-    fn turn(&mut self, now: Duration) {
+    fn roll_period(&mut self, now: Duration) {
         if now.saturating_sub(self.begun) < PERIOD {
             return;
         }
@@ -76,23 +76,23 @@ impl Table {
         self.all = 0;
         self.groups.retain(|_, group| {
             group.bytes = 0;
-            now.saturating_sub(group.last) < FORGOTTEN_AFTER
+            now.saturating_sub(group.last) < IDLE_GROUP_TTL
         });
     }
 }
 
-impl ColdReads {
+impl ColdReadLimiter {
     /// Counts bytes that a group has read from the old part of the log. Takes the time of both clocks.
     pub fn add(&self, group: &str, bytes: usize, now: Duration, now_ms: i64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let mut table = self.table.lock();
-        table.turn(now);
+        table.roll_period(now);
         table.all = table.all.saturating_add(bytes);
         let group = match table.groups.get_mut(group) {
             Some(group) => group,
-            None => table.groups.entry(group.into()).or_insert(Group {
+            None => table.groups.entry(group.into()).or_insert(GroupColdReads {
                 first_ms: now_ms,
-                ..Group::default()
+                ..GroupColdReads::default()
             }),
         };
         group.bytes = group.bytes.saturating_add(bytes);
@@ -100,9 +100,9 @@ impl ColdReads {
     }
 
     /// Whether a group has to wait with its next read. Groups that have read nothing old are never slowed down.
-    pub fn is_over(&self, group: &str, limits: Limits, now: Duration) -> bool {
+    pub fn is_over_limit(&self, group: &str, limits: ColdReadLimits, now: Duration) -> bool {
         let mut table = self.table.lock();
-        table.turn(now);
+        table.roll_period(now);
         let Some(known) = table.groups.get(group).filter(|known| known.bytes > 0) else {
             return false;
         };
@@ -127,9 +127,9 @@ impl ColdReads {
     }
 
     /// The answer to 2003.
-    pub fn encode(&self, limits: Limits, now: Duration) -> String {
+    pub fn encode(&self, limits: ColdReadLimits, now: Duration) -> String {
         let mut table = self.table.lock();
-        table.turn(now);
+        table.roll_period(now);
         let runtime: BTreeMap<&str, serde_json::Value> = table
             .groups
             .iter()
@@ -157,7 +157,7 @@ impl ColdReads {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits {
+    const LIMITS: ColdReadLimits = ColdReadLimits {
         group: 100,
         all: 250,
     };
@@ -168,44 +168,47 @@ mod tests {
 
     #[test]
     fn a_group_waits_until_the_next_period() {
-        let reads = ColdReads::default();
-        assert!(!reads.is_over("A", LIMITS, at(0)));
+        let reads = ColdReadLimiter::default();
+        assert!(!reads.is_over_limit("A", LIMITS, at(0)));
         reads.add("A", 99, at(0), 0);
-        assert!(!reads.is_over("A", LIMITS, at(1)));
+        assert!(!reads.is_over_limit("A", LIMITS, at(1)));
         reads.add("A", 1, at(1), 0);
-        assert!(reads.is_over("A", LIMITS, at(4)));
-        assert!(!reads.is_over("A", LIMITS, at(5)));
+        assert!(reads.is_over_limit("A", LIMITS, at(4)));
+        assert!(!reads.is_over_limit("A", LIMITS, at(5)));
         reads.add("A", 1, at(5), 0);
-        assert!(!reads.is_over("A", LIMITS, at(6)));
+        assert!(!reads.is_over_limit("A", LIMITS, at(6)));
     }
 
     #[test]
     fn a_group_can_have_its_own_threshold() {
-        let reads = ColdReads::default();
+        let reads = ColdReadLimiter::default();
         reads.add("A", 150, at(0), 0);
         assert!(reads.set_threshold("A", 200));
-        assert!(!reads.is_over("A", LIMITS, at(0)));
+        assert!(!reads.is_over_limit("A", LIMITS, at(0)));
         assert!(reads.set_threshold("A", 150));
-        assert!(reads.is_over("A", LIMITS, at(0)));
+        assert!(reads.is_over_limit("A", LIMITS, at(0)));
         reads.remove_threshold("A");
         reads.add("B", 50, at(0), 0);
-        assert!(reads.is_over("A", LIMITS, at(0)));
-        assert!(!reads.is_over("B", LIMITS, at(0)));
+        assert!(reads.is_over_limit("A", LIMITS, at(0)));
+        assert!(!reads.is_over_limit("B", LIMITS, at(0)));
     }
 
     #[test]
     fn all_groups_together_have_a_limit() {
-        let reads = ColdReads::default();
+        let reads = ColdReadLimiter::default();
         for group in ["A", "B", "C"] {
             reads.add(group, 90, at(0), 0);
         }
-        assert!(reads.is_over("A", LIMITS, at(1)));
-        assert!(!reads.is_over("new", LIMITS, at(1)), "it has read nothing");
+        assert!(reads.is_over_limit("A", LIMITS, at(1)));
+        assert!(
+            !reads.is_over_limit("new", LIMITS, at(1)),
+            "it has read nothing"
+        );
     }
 
     #[test]
     fn the_table_has_upstreams_names() {
-        let reads = ColdReads::default();
+        let reads = ColdReadLimiter::default();
         assert!(reads.set_threshold("B", 7));
         reads.add("A", 90, at(0), 1_700_000_000_000);
         reads.add("A", 9, at(1), 1_700_000_000_900);

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use protocol::message::{RecordView, property, remove_property, tags_code};
-use store::{AppendPriority, ConsumeQueue, PutError, PutMessage, Store, TagsCode};
+use store::{AppendPriority, ConsumeQueue, MessageStore, PutError, PutMessage, TagsCode};
 
 use crate::stats::BrokerStatsManager;
 use crate::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
@@ -25,7 +25,7 @@ const BUSY_RETRY_AFTER_MS: i64 = 20;
 
 /// Properties that would delay a message again on the broker that it is sent to, or that belong to the place where it
 /// waited.
-const PROPERTIES_OF_THE_WAIT: &[&str] = &[
+const DELAY_PROPERTIES: &[&str] = &[
     "DELAY",
     "TIMER_DELAY_SEC",
     "TIMER_DELAY_MS",
@@ -36,24 +36,24 @@ const PROPERTIES_OF_THE_WAIT: &[&str] = &[
 
 /// Where messages go when they are due.
 #[derive(Clone)]
-pub enum Target {
+pub enum DeliveryTarget {
     /// Into the log of this broker, which is the master.
     OwnLog,
     /// To other masters of the cluster, because this broker is a slave that acts for its master. It never writes to its
     /// own log.
-    OtherMasters(Arc<dyn OtherMasters>),
+    OtherMasters(Arc<dyn EscapeBridge>),
 }
 
 /// Sends messages to other masters of the cluster.
-pub trait OtherMasters: Send + Sync {
+pub trait EscapeBridge: Send + Sync {
     /// Sends the messages and blocks until each has an outcome: it is stored, or the reason why no master has stored
     /// it.
-    fn send(&self, messages: &[Outgoing<'_>]) -> Vec<Result<(), String>>;
+    fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), String>>;
 }
 
 /// A message for another master.
 #[derive(Clone, Debug)]
-pub struct Outgoing<'a> {
+pub struct EscapeMessage<'a> {
     /// Its topic there.
     pub topic: &'a str,
     /// Its queue here. The other master may have fewer.
@@ -68,7 +68,7 @@ pub struct Outgoing<'a> {
 
 /// Why a batch was not delivered.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum DeliveryError {
     /// The log is busy and will accept messages again soon.
     #[error("{0}")]
     Busy(String),
@@ -80,8 +80,8 @@ pub(super) enum Failure {
     Unusable(String),
 }
 
-impl Failure {
-    pub(super) fn rest_ms(&self) -> i64 {
+impl DeliveryError {
+    pub(super) fn retry_delay_ms(&self) -> i64 {
         match self {
             Self::Busy(_) => BUSY_RETRY_AFTER_MS,
             Self::Later(_) | Self::Unusable(_) => RETRY_AFTER_MS,
@@ -89,7 +89,7 @@ impl Failure {
     }
 }
 
-impl From<PutError> for Failure {
+impl From<PutError> for DeliveryError {
     fn from(error: PutError) -> Self {
         let text = error.to_string();
         match error {
@@ -120,20 +120,20 @@ pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
 }
 
 /// A message that will be stored.
-pub(super) struct Due<'a> {
+pub(super) struct DueMessage<'a> {
     topic: &'a str,
     queue_id: i32,
     record: RecordView<'a>,
     properties: Cow<'a, [u8]>,
 }
 
-impl<'a> Due<'a> {
-    fn outgoing(&self) -> Outgoing<'a> {
+impl<'a> DueMessage<'a> {
+    fn outgoing(&self) -> EscapeMessage<'a> {
         let mut properties = self.properties.to_vec();
-        for name in PROPERTIES_OF_THE_WAIT {
+        for name in DELAY_PROPERTIES {
             remove_property(&mut properties, name);
         }
-        Outgoing {
+        EscapeMessage {
             topic: self.topic,
             queue_id: self.queue_id,
             half: false,
@@ -167,29 +167,29 @@ impl<'a> Due<'a> {
 }
 
 /// Stores messages that are due in their real topics.
-pub struct Delivery {
-    store: Arc<Store>,
+pub struct DueMessageDeliverer {
+    store: Arc<MessageStore>,
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
-    already_sent: Mutex<AlreadySent>,
+    already_sent: Mutex<EscapedOffsets>,
     /// End of the last segment whose deletion has waited for all messages of this delivery.
     awaited_segment_end: AtomicU64,
 }
 
 /// Positions in the log of messages that another master has stored, while others of their batch have to be sent again.
 #[derive(Debug, Default)]
-struct AlreadySent(HashSet<i64>);
+struct EscapedOffsets(HashSet<i64>);
 
-impl AlreadySent {
+impl EscapedOffsets {
     /// The messages of a batch that must be sent, by their positions.
-    fn open(&self, batch: &[i64]) -> Vec<usize> {
+    fn unsent(&self, batch: &[i64]) -> Vec<usize> {
         let is_open = |at: &usize| !self.0.contains(&batch[*at]);
         (0..batch.len()).filter(is_open).collect()
     }
 
     /// Notes the outcomes of these messages of the batch. Returns the first reason why one of them was not stored. If
     /// there is none, the batch is complete and forgotten.
-    fn note(
+    fn record_outcomes(
         &mut self,
         batch: &[i64],
         open: &[usize],
@@ -217,9 +217,9 @@ impl AlreadySent {
     }
 }
 
-impl Delivery {
+impl DueMessageDeliverer {
     pub fn new(
-        store: Arc<Store>,
+        store: Arc<MessageStore>,
         topics: Arc<TopicConfigManager>,
         stats: Arc<BrokerStatsManager>,
     ) -> Self {
@@ -240,7 +240,7 @@ impl Delivery {
 
     /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
     /// segment.
-    fn priority(&self, first: &Due<'_>) -> AppendPriority {
+    fn priority(&self, first: &DueMessage<'_>) -> AppendPriority {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         if first.record.physical_offset.unsigned_abs() < oldest_end
             || self.awaited_segment_end.load(Ordering::Relaxed) == oldest_end
@@ -255,7 +255,7 @@ impl Delivery {
     pub(super) fn restore<'a>(
         record: RecordView<'a>,
         properties: Cow<'a, [u8]>,
-    ) -> Option<Due<'a>> {
+    ) -> Option<DueMessage<'a>> {
         let text = |name| {
             let value = record.property(name).map(std::str::from_utf8);
             value.and_then(Result::ok).unwrap_or_default()
@@ -277,8 +277,8 @@ impl Delivery {
         queue_id: i32,
         record: RecordView<'a>,
         properties: Cow<'a, [u8]>,
-    ) -> Due<'a> {
-        Due {
+    ) -> DueMessage<'a> {
+        DueMessage {
             topic,
             queue_id,
             record,
@@ -287,30 +287,38 @@ impl Delivery {
     }
 
     /// Delivers the messages. Returns the end of the last one in the log, or 0 if they are not in this log.
-    pub(super) fn deliver(&self, messages: &[Due<'_>], target: &Target) -> Result<u64, Failure> {
+    pub(super) fn deliver(
+        &self,
+        messages: &[DueMessage<'_>],
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
         match target {
-            Target::OwnLog => self.store(messages),
-            Target::OtherMasters(others) => self.send(messages, &**others).map(|()| 0),
+            DeliveryTarget::OwnLog => self.store(messages),
+            DeliveryTarget::OtherMasters(others) => self.send(messages, &**others).map(|()| 0),
         }
     }
 
     /// Messages that were stored before one of their batch failed are not sent again.
-    fn send(&self, messages: &[Due<'_>], others: &dyn OtherMasters) -> Result<(), Failure> {
+    fn send(
+        &self,
+        messages: &[DueMessage<'_>],
+        others: &dyn EscapeBridge,
+    ) -> Result<(), DeliveryError> {
         let batch: Vec<i64> = messages.iter().map(|m| m.record.physical_offset).collect();
         let mut already_sent = self.already_sent.lock();
-        let open = already_sent.open(&batch);
+        let open = already_sent.unsent(&batch);
         if open.is_empty() {
             return Ok(());
         }
         let outgoing: Vec<_> = open.iter().map(|at| messages[*at].outgoing()).collect();
         let outcomes = others.send(&outgoing);
-        let noted = already_sent.note(&batch, &open, outcomes);
-        noted.map_err(Failure::Later)
+        let noted = already_sent.record_outcomes(&batch, &open, outcomes);
+        noted.map_err(DeliveryError::Later)
     }
 
-    fn store(&self, messages: &[Due<'_>]) -> Result<u64, Failure> {
+    fn store(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
         match self.append(messages) {
-            Err(Failure::Unusable(_)) => {}
+            Err(DeliveryError::Unusable(_)) => {}
             done => return done,
         }
         // One of the messages can never be stored. They are tried one by one, so that the others are delivered.
@@ -318,7 +326,7 @@ impl Delivery {
         for message in messages {
             match self.append(std::slice::from_ref(message)) {
                 Ok(reached) => end = end.max(reached),
-                Err(Failure::Unusable(reason)) => {
+                Err(DeliveryError::Unusable(reason)) => {
                     tracing::error!(
                         topic = message.topic,
                         reason,
@@ -331,11 +339,11 @@ impl Delivery {
         Ok(end)
     }
 
-    fn append(&self, messages: &[Due<'_>]) -> Result<u64, Failure> {
+    fn append(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
         if messages.is_empty() {
             return Ok(0);
         }
-        let queue = |message: &Due<'_>| {
+        let queue = |message: &DueMessage<'_>| {
             let topic = self.topics.get(message.topic);
             let queue_id = topic.map_or(message.queue_id, |t| t.queue_now(message.queue_id));
             self.store.queue(message.topic, queue_id)
@@ -344,7 +352,7 @@ impl Delivery {
             .iter()
             .map(queue)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| Failure::Later(error.to_string()))?;
+            .map_err(|error| DeliveryError::Later(error.to_string()))?;
         let puts: Vec<PutMessage<'_>> = messages
             .iter()
             .zip(&queues)
@@ -353,7 +361,8 @@ impl Delivery {
         let appended = self.store.append_with(self.priority(&messages[0]), &puts)?;
         self.store.drive();
         let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
-        let of_same_topic = |a: &(&Due<'_>, _), b: &(&Due<'_>, _)| a.0.topic == b.0.topic;
+        let of_same_topic =
+            |a: &(&DueMessage<'_>, _), b: &(&DueMessage<'_>, _)| a.0.topic == b.0.topic;
         for stored in stored.chunk_by(of_same_topic) {
             let topic = self.stats.topic(stored[0].0.topic);
             let bytes = stored
@@ -372,20 +381,23 @@ mod tests {
 
     #[test]
     fn what_another_master_has_stored_is_not_sent_again() {
-        let mut sent = AlreadySent::default();
+        let mut sent = EscapedOffsets::default();
         let batch = [10, 20, 30, 40];
-        assert_eq!(sent.open(&batch), [0, 1, 2, 3]);
+        assert_eq!(sent.unsent(&batch), [0, 1, 2, 3]);
         let refused = || Err("busy".to_owned());
         let outcomes = vec![Ok(()), refused(), Ok(())];
-        let noted = sent.note(&batch, &[0, 1, 2, 3], outcomes);
+        let noted = sent.record_outcomes(&batch, &[0, 1, 2, 3], outcomes);
         assert_eq!(noted, refused(), "the fourth has no outcome");
         // A batch of another delay level comes in between.
-        assert_eq!(sent.open(&[50]), [0]);
-        assert_eq!(sent.note(&[50], &[0], vec![Ok(())]), Ok(()));
+        assert_eq!(sent.unsent(&[50]), [0]);
+        assert_eq!(sent.record_outcomes(&[50], &[0], vec![Ok(())]), Ok(()));
         // The next attempt may read more messages.
         let batch = [10, 20, 30, 40, 60];
-        assert_eq!(sent.open(&batch), [1, 3, 4]);
-        assert_eq!(sent.note(&batch, &[1, 3, 4], vec![Ok(()); 3]), Ok(()));
+        assert_eq!(sent.unsent(&batch), [1, 3, 4]);
+        assert_eq!(
+            sent.record_outcomes(&batch, &[1, 3, 4], vec![Ok(()); 3]),
+            Ok(())
+        );
         assert!(sent.0.is_empty(), "a complete batch is forgotten");
     }
 }

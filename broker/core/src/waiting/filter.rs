@@ -7,29 +7,29 @@ use parking_lot::RwLock;
 use protocol::message::{find_property, java_string_hash, property};
 use smallvec::SmallVec;
 
-use crate::sql92::{Expression, SyntaxError};
+use crate::sql92::{SqlExpression, SqlSyntaxError};
 
 /// The expression that stands for every message.
 pub const SUBSCRIBE_ALL: &str = "*";
 /// Tags of one expression kept without allocation.
-const USUAL_TAGS: usize = 4;
+const INLINE_TAGS: usize = 4;
 /// Expressions that are kept, by the bytes of their texts.
-const MAX_KNOWN_BYTES: usize = 1024 * 1024;
+const MAX_CACHED_BYTES: usize = 1024 * 1024;
 
 /// Which messages of a queue are wanted.
 #[derive(Clone, Debug)]
-pub enum Filter {
+pub enum SubscriptionFilter {
     /// Every message.
     All,
     /// Those whose tag has one of these hashes, sign-extended.
-    Tags(SmallVec<[i64; USUAL_TAGS]>),
+    Tags(SmallVec<[i64; INLINE_TAGS]>),
     /// Those with exactly one of these tags.
     ExactTags(Arc<TagSet>),
     /// Those whose properties meet an SQL92 expression.
-    Sql(Arc<Expression>),
+    Sql(Arc<SqlExpression>),
 }
 
-impl Filter {
+impl SubscriptionFilter {
     /// Tags as consumers write them: `*`, nothing, or names separated by `||`; `None` when nothing is left between the bars.
     pub fn tags(expression: &str) -> Option<Self> {
         let expression = expression.trim();
@@ -53,12 +53,12 @@ impl Filter {
     }
 
     /// The same for the store.
-    pub fn as_filter(&self) -> store::Filter<'_> {
+    pub fn as_filter(&self) -> store::MessageFilter<'_> {
         match self {
-            Self::All => store::Filter::All,
-            Self::Tags(hashes) => store::Filter::Tags(hashes),
-            Self::ExactTags(tags) => store::Filter::ExactTags(&tags.hashes, &**tags),
-            Self::Sql(expression) => store::Filter::Properties(&**expression),
+            Self::All => store::MessageFilter::All,
+            Self::Tags(hashes) => store::MessageFilter::Tags(hashes),
+            Self::ExactTags(tags) => store::MessageFilter::ExactTags(&tags.hashes, &**tags),
+            Self::Sql(expression) => store::MessageFilter::Properties(&**expression),
         }
     }
 }
@@ -73,7 +73,7 @@ fn tag_names(expression: &str) -> impl Iterator<Item = &str> {
 /// The tags of a subscription.
 #[derive(Debug)]
 pub struct TagSet {
-    hashes: SmallVec<[i64; USUAL_TAGS]>,
+    hashes: SmallVec<[i64; INLINE_TAGS]>,
     names: Vec<Box<str>>,
 }
 
@@ -84,7 +84,7 @@ impl store::PropertyFilter for TagSet {
     }
 }
 
-impl store::PropertyFilter for Expression {
+impl store::PropertyFilter for SqlExpression {
     fn matches(&self, properties: &[u8]) -> bool {
         Self::matches(self, properties)
     }
@@ -92,23 +92,23 @@ impl store::PropertyFilter for Expression {
 
 /// SQL92 expressions that were read already: pulls name theirs by its text.
 #[derive(Debug, Default)]
-pub struct Expressions {
-    known: RwLock<Known>,
+pub struct SqlExpressionCache {
+    known: RwLock<CachedExpressions>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    by_text: HashMap<Box<str>, Arc<Expression>>,
+struct CachedExpressions {
+    by_text: HashMap<Box<str>, Arc<SqlExpression>>,
     bytes: usize,
 }
 
-impl Expressions {
+impl SqlExpressionCache {
     /// The expression of a text.
-    pub fn get(&self, text: &str) -> Result<Arc<Expression>, SyntaxError> {
+    pub fn get(&self, text: &str) -> Result<Arc<SqlExpression>, SqlSyntaxError> {
         if let Some(known) = self.known.read().by_text.get(text) {
             return Ok(Arc::clone(known));
         }
-        let expression = Arc::new(Expression::parse(text)?);
+        let expression = Arc::new(SqlExpression::parse(text)?);
         if let Some(from) = expression.ignored() {
             tracing::warn!(
                 expression = text,
@@ -117,8 +117,8 @@ impl Expressions {
             );
         }
         let mut known = self.known.write();
-        if known.bytes + text.len() > MAX_KNOWN_BYTES {
-            *known = Known::default();
+        if known.bytes + text.len() > MAX_CACHED_BYTES {
+            *known = CachedExpressions::default();
         }
         let before = known.by_text.insert(text.into(), Arc::clone(&expression));
         if before.is_none() {
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn an_expression_is_read_once_and_what_is_kept_is_bounded() {
-        let expressions = Expressions::default();
+        let expressions = SqlExpressionCache::default();
         let first = expressions.get("a = 1").unwrap();
         assert!(Arc::ptr_eq(&first, &expressions.get("a = 1").unwrap()));
         assert!(expressions.get("a =").is_err());
@@ -144,7 +144,7 @@ mod tests {
             let known = expressions.known.read();
             let bytes: usize = known.by_text.keys().map(|text| text.len()).sum();
             assert_eq!(bytes, known.bytes);
-            assert!(bytes <= MAX_KNOWN_BYTES);
+            assert!(bytes <= MAX_CACHED_BYTES);
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::config::BrokerConfig;
 
 /// The conditions for an acknowledgement by a synchronous master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SyncRule {
+pub struct InSyncPolicy {
     /// Number of copies, including the master's own.
     pub replicas: usize,
     /// Least number of copies that must be in sync.
@@ -24,7 +24,7 @@ pub struct SyncRule {
     pub max_gap: u64,
 }
 
-impl SyncRule {
+impl InSyncPolicy {
     /// The rule from these keys. At least one slave must have the message, as in 4.9.
     pub fn new(config: &BrokerConfig) -> Self {
         let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
@@ -40,7 +40,7 @@ impl SyncRule {
 
 /// The result of all slaves' reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct InSyncStatus {
     /// Number of connected slaves that are in sync.
     pub in_sync: usize,
     /// Position up to which enough slaves have the log; `None` if too few are connected.
@@ -48,7 +48,7 @@ pub struct Verdict {
 }
 
 /// `acked` are the positions that the connected slaves have reported; `end` is the end of the master's log.
-pub fn judge(acked: &mut [u64], end: u64, rule: &SyncRule) -> Verdict {
+pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncPolicy) -> InSyncStatus {
     acked.sort_unstable_by(|a, b| b.cmp(a));
     let in_sync = acked
         .iter()
@@ -61,7 +61,7 @@ pub fn judge(acked: &mut [u64], end: u64, rule: &SyncRule) -> Verdict {
     if rule.all {
         slaves = in_sync.max(rule.least - 1);
     }
-    Verdict {
+    InSyncStatus {
         in_sync,
         reached: acked.get(slaves - 1).copied(),
     }
@@ -69,7 +69,7 @@ pub fn judge(acked: &mut [u64], end: u64, rule: &SyncRule) -> Verdict {
 
 /// A connected slave.
 #[derive(Debug)]
-pub struct Replica {
+pub struct SlaveReplica {
     /// The slave's address on this connection.
     pub peer: SocketAddr,
     /// The end of its log in its last report.
@@ -84,7 +84,7 @@ pub struct Replica {
     pub per_second: AtomicU64,
 }
 
-impl Replica {
+impl SlaveReplica {
     /// A slave whose log ends at this position.
     pub fn new(peer: SocketAddr, position: u64, now_ms: i64) -> Self {
         Self {
@@ -105,8 +105,8 @@ const NONE: i64 = -1;
 
 /// All connected slaves.
 #[derive(Debug)]
-pub struct Replicas {
-    list: Mutex<Vec<Arc<Replica>>>,
+pub struct SlaveReplicaSet {
+    list: Mutex<Vec<Arc<SlaveReplica>>>,
     /// The highest position that enough slaves have ever reported.
     mark: AtomicU64,
     /// The same with the slaves that are in sync now, or [`NONE`].
@@ -116,7 +116,7 @@ pub struct Replicas {
     callers: Mutex<BTreeMap<String, String>>,
 }
 
-impl Default for Replicas {
+impl Default for SlaveReplicaSet {
     fn default() -> Self {
         Self {
             list: Mutex::default(),
@@ -127,9 +127,9 @@ impl Default for Replicas {
     }
 }
 
-impl Replicas {
+impl SlaveReplicaSet {
     /// Notes the addresses of a slave that has asked this broker. Name servers know only its address for clients.
-    pub fn called(&self, for_clients: &str, for_brokers: &str) {
+    pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
         let mut callers = self.callers.lock();
         if callers.len() < MAX_CALLERS || callers.contains_key(for_clients) {
             callers.insert(for_clients.to_owned(), for_brokers.to_owned());
@@ -142,28 +142,28 @@ impl Replicas {
     }
 
     /// Adds a connected slave.
-    pub fn add(&self, replica: Arc<Replica>) {
+    pub fn add(&self, replica: Arc<SlaveReplica>) {
         self.list.lock().push(replica);
     }
 
     /// Removes a slave whose connection has closed.
-    pub fn remove(&self, replica: &Arc<Replica>) {
+    pub fn remove(&self, replica: &Arc<SlaveReplica>) {
         self.list.lock().retain(|one| !Arc::ptr_eq(one, replica));
     }
 
     /// All connected slaves.
-    pub fn list(&self) -> Vec<Arc<Replica>> {
+    pub fn list(&self) -> Vec<Arc<SlaveReplica>> {
         self.list.lock().clone()
     }
 
     /// Computes the result of all reports again. Returns true if the replicated position has moved.
-    pub fn judge(&self, end: u64, rule: &SyncRule) -> bool {
+    pub fn evaluate(&self, end: u64, rule: &InSyncPolicy) -> bool {
         let list = self.list.lock();
         let mut acked: smallvec::SmallVec<[u64; 8]> = list
             .iter()
             .map(|replica| replica.acked.load(Ordering::Relaxed))
             .collect();
-        let verdict = judge(&mut acked, end, rule);
+        let verdict = evaluate(&mut acked, end, rule);
         let current = verdict
             .reached
             .map_or(NONE, |p| i64::try_from(p).unwrap_or(i64::MAX));
@@ -176,7 +176,7 @@ impl Replicas {
 
     /// Position up to which enough slaves have the log. Everything before it stays acknowledged, whatever happens to
     /// the slaves.
-    pub fn mark(&self) -> u64 {
+    pub fn replicated_position(&self) -> u64 {
         self.mark.load(Ordering::Acquire)
     }
 
@@ -197,17 +197,17 @@ impl Replicas {
 mod tests {
     use super::*;
 
-    fn rule(text: &str) -> SyncRule {
+    fn rule(text: &str) -> InSyncPolicy {
         let mut config = BrokerConfig::default();
         config
             .apply_file(std::path::Path::new("x"), text.as_bytes())
             .unwrap();
-        SyncRule::new(&config)
+        InSyncPolicy::new(&config)
     }
 
     fn verdict(acked: &[u64], text: &str) -> (usize, Option<u64>) {
         let text = format!("haMaxGapNotInSync=100\n{text}");
-        let verdict = judge(&mut acked.to_vec(), 1_000, &rule(&text));
+        let verdict = evaluate(&mut acked.to_vec(), 1_000, &rule(&text));
         (verdict.in_sync, verdict.reached)
     }
 
@@ -243,20 +243,20 @@ mod tests {
 
     #[test]
     fn what_was_replicated_stays_so_and_what_is_there_now_decides_whether_to_wait() {
-        let replicas = Replicas::default();
+        let replicas = SlaveReplicaSet::default();
         let peer = "10.0.0.1:1".parse().unwrap();
-        let one = Arc::new(Replica::new(peer, 500, 0));
+        let one = Arc::new(SlaveReplica::new(peer, 500, 0));
         let rule = rule("haMaxGapNotInSync=100\n");
-        assert!(!replicas.judge(500, &rule));
+        assert!(!replicas.evaluate(500, &rule));
         assert!(!replicas.available(500, 100));
         replicas.add(Arc::clone(&one));
-        assert!(replicas.judge(500, &rule));
-        assert_eq!(replicas.mark(), 500);
+        assert!(replicas.evaluate(500, &rule));
+        assert_eq!(replicas.replicated_position(), 500);
         assert!(replicas.available(600, 100));
         assert!(!replicas.available(601, 100));
         replicas.remove(&one);
-        assert!(!replicas.judge(600, &rule));
-        assert_eq!(replicas.mark(), 500);
+        assert!(!replicas.evaluate(600, &rule));
+        assert_eq!(replicas.replicated_position(), 500);
         assert!(!replicas.available(500, 100));
     }
 }

@@ -4,7 +4,7 @@
 //! checked. One thread sleeps until the next one is due, or until a delayed message arrives. While messages are
 //! waiting, it also checks the clock once a second, because the clock may be changed.
 //!
-//! Only a master delivers, or a slave that acts for its master ([`Target`]).
+//! Only a master delivers, or a slave that acts for its master ([`DeliveryTarget`]).
 //!
 //! The offsets of delivered messages are stored in `config/delayOffset.json`, but only when the delivered messages are
 //! on disk and visible to consumers. So after a crash of the machine or the loss of a leader, a message may be
@@ -21,16 +21,18 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
 use protocol::message::RecordView;
-use store::{Arrival, Clock, Store};
+use store::{Clock, MessageArrival, MessageStore};
 
-use super::delivery::{BATCH_MESSAGES, Delivery, Failure, Target, batch_len};
-use crate::config_file::{self, Saver};
+use super::delivery::{
+    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessageDeliverer, batch_len,
+};
+use crate::config_file::{self, ConfigFileWriter};
 use crate::offset::push_integer_map;
 use crate::topic::SCHEDULE_TOPIC;
 
 /// Interval in which the clock is checked. The wall clock decides when a message is due, and it may be changed while
 /// the thread sleeps.
-const LOOK_AT_CLOCK_MS: i64 = 1_000;
+const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// Smaller differences are not corrected. A message may be slightly newer than the last reading of the clock.
 const SMALL_STEP_MS: i64 = 1_000;
 /// How long a stop waits until delivered messages are on disk. After that, the older offsets are kept.
@@ -78,10 +80,10 @@ pub fn queue_of_level(level: i32) -> i32 {
     level - 1
 }
 
-type Offsets = BTreeMap<i32, i64>;
+type DelayOffsets = BTreeMap<i32, i64>;
 
 /// The messages of a delay level that are not delivered yet.
-pub struct Waiting {
+pub struct DelayLevelBacklog {
     pub level: i32,
     /// The queue offset of the first one.
     pub next: i64,
@@ -89,25 +91,25 @@ pub struct Waiting {
 }
 
 pub struct ScheduleMessageService {
-    store: Arc<Store>,
+    store: Arc<MessageStore>,
     clock: Arc<dyn Clock>,
-    delivery: Delivery,
-    saver: Arc<Saver>,
+    delivery: DueMessageDeliverer,
+    saver: Arc<ConfigFileWriter>,
     path: PathBuf,
     persist_interval: Duration,
     levels: DelayLevels,
-    delivered: Mutex<Delivered>,
-    signal: Mutex<Signal>,
+    delivered: Mutex<ScheduleProgress>,
+    signal: Mutex<ScheduleSignal>,
     changed: Condvar,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug, Default)]
-struct Delivered {
-    offsets: Offsets,
+struct ScheduleProgress {
+    offsets: DelayOffsets,
     /// The offsets up to which delivered messages are visible to consumers. In a dledger group the others may still be
     /// lost.
-    readable: Offsets,
+    readable: DelayOffsets,
     /// Delivered messages that are not visible yet: end in the log, level, offset.
     unconfirmed: VecDeque<(u64, i32, i64)>,
     /// Incremented when the offsets are replaced. A delivery that began before must not change them.
@@ -122,14 +124,14 @@ struct Delivered {
 }
 
 #[derive(Debug, Default)]
-struct Signal {
+struct ScheduleSignal {
     arrived: bool,
     stopped: bool,
 }
 
 /// The next step for a level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum ScheduleStep {
     /// No message is waiting.
     Idle,
     /// The first message is due at this time, or the level may be tried again then.
@@ -141,7 +143,7 @@ enum Next {
 /// A level has messages that are due later than its whole delay from now. So the clock was set back after they were
 /// sent. It is unknown how long they still have to wait, but it is at most the delay.
 #[derive(Debug, Clone, Copy)]
-struct SetBack {
+struct ClockRollback {
     /// Messages from this offset on were sent after the change of the clock.
     before: i64,
     /// Latest time, on the monotonic clock, at which the messages before are due.
@@ -152,12 +154,12 @@ impl ScheduleMessageService {
     pub fn load(
         path: PathBuf,
         levels: DelayLevels,
-        store: Arc<Store>,
+        store: Arc<MessageStore>,
         clock: Arc<dyn Clock>,
-        delivery: Delivery,
-        saver: Arc<Saver>,
+        delivery: DueMessageDeliverer,
+        saver: Arc<ConfigFileWriter>,
         persist_interval_ms: i64,
-    ) -> Result<Self, config_file::Error> {
+    ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
         Ok(Self {
             delivery,
@@ -167,11 +169,11 @@ impl ScheduleMessageService {
             path,
             persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
             levels,
-            delivered: Mutex::new(Delivered {
+            delivered: Mutex::new(ScheduleProgress {
                 readable: wrapper.offset_table.clone(),
                 offsets: wrapper.offset_table,
                 version: wrapper.data_version.unwrap_or_default(),
-                ..Delivered::default()
+                ..ScheduleProgress::default()
             }),
             signal: Mutex::default(),
             changed: Condvar::new(),
@@ -210,10 +212,10 @@ impl ScheduleMessageService {
     }
 
     /// Starts the delivery. Call [`Self::stop`] when another broker becomes responsible.
-    pub fn start(self: &Arc<Self>, target: Target) -> std::io::Result<()> {
+    pub fn start(self: &Arc<Self>, target: DeliveryTarget) -> std::io::Result<()> {
         let mut thread = self.thread.lock();
         if thread.is_none() {
-            *self.signal.lock() = Signal::default();
+            *self.signal.lock() = ScheduleSignal::default();
             let service = Arc::clone(self);
             *thread = Some(
                 std::thread::Builder::new()
@@ -241,7 +243,7 @@ impl ScheduleMessageService {
     }
 
     /// Call this with each batch of new messages. It wakes the thread if one of them is delayed.
-    pub fn arrived(&self, arrivals: &[Arrival]) {
+    pub fn on_messages_arrived(&self, arrivals: &[MessageArrival]) {
         if arrivals
             .iter()
             .any(|arrival| arrival.queue.topic() == SCHEDULE_TOPIC)
@@ -252,7 +254,7 @@ impl ScheduleMessageService {
     }
 
     /// Whether this part of the log contains a message that is still to be delivered.
-    pub fn waits_in(&self, log: &Range<u64>) -> bool {
+    pub fn has_pending_in(&self, log: &Range<u64>) -> bool {
         let readable = self.delivered.lock().readable.clone();
         (1..=self.levels.max()).any(|level| {
             let offset = readable.get(&level).copied().unwrap_or(0);
@@ -272,12 +274,12 @@ impl ScheduleMessageService {
     /// The answer to GET_ALL_DELAY_OFFSET (45), and the content of the file.
     pub fn encode_for_slaves(&self) -> String {
         let mut delivered = self.delivered.lock();
-        delivered.settle(self.store.confirm_offset());
+        delivered.mark_visible(self.store.confirm_offset());
         delivered.encode()
     }
 
     /// Replaces the table by the master's (45).
-    pub fn follow(&self, wrapper: DelayOffsetSerializeWrapper) {
+    pub fn sync_from_master(&self, wrapper: DelayOffsetSerializeWrapper) {
         let mut delivered = self.delivered.lock();
         if delivered.offsets == wrapper.offset_table {
             return;
@@ -290,7 +292,7 @@ impl ScheduleMessageService {
     }
 
     /// Copies offsets back from a slave (45). The higher offset is kept.
-    pub fn take_back(&self, wrapper: DelayOffsetSerializeWrapper) {
+    pub fn recover_from_slave(&self, wrapper: DelayOffsetSerializeWrapper) {
         let mut delivered = self.delivered.lock();
         for (level, told) in wrapper.offset_table {
             let own = delivered.offsets.entry(level).or_insert(told);
@@ -318,14 +320,14 @@ impl ScheduleMessageService {
 
     /// What each level that was ever used has not delivered yet. A level that has delivered nothing begins with its first
     /// message.
-    pub fn waiting(&self) -> Vec<Waiting> {
+    pub fn waiting(&self) -> Vec<DelayLevelBacklog> {
         let offsets = self.delivered.lock().offsets.clone();
         let of_level = |level: i32| {
             let queue_id = queue_of_level(level);
             let end = self.store.max_offset(SCHEDULE_TOPIC, queue_id);
             let begin = self.store.min_offset(SCHEDULE_TOPIC, queue_id);
             let next = offsets.get(&level).copied().unwrap_or(0).max(begin);
-            (end > 0).then(|| Waiting {
+            (end > 0).then(|| DelayLevelBacklog {
                 level,
                 next,
                 messages: (end - next).max(0),
@@ -337,7 +339,7 @@ impl ScheduleMessageService {
     fn take_checkpoint(&self) {
         let mut delivered = self.delivered.lock();
         if delivered.dirty {
-            delivered.settle(self.store.confirm_offset());
+            delivered.mark_visible(self.store.confirm_offset());
             delivered.dirty = !delivered.unconfirmed.is_empty();
             delivered.version.next_version(self.clock.now_ms());
             delivered.checkpoint = Some((delivered.end, delivered.encode()));
@@ -357,17 +359,17 @@ impl ScheduleMessageService {
     /// again.
     pub fn roll_back(&self) {
         let mut delivered = self.delivered.lock();
-        delivered.settle(self.store.confirm_offset());
+        delivered.mark_visible(self.store.confirm_offset());
         delivered.offsets = delivered.readable.clone();
         delivered.replaced();
         delivered.dirty = true;
     }
 
-    fn run(&self, target: &Target) {
+    fn run(&self, target: &DeliveryTarget) {
         tracing::debug!(levels = self.levels.max(), "delivering delayed messages");
         // While the clock is in a level's range, its first message is not due, or the level pauses after a failure.
         let mut resting: BTreeMap<i32, Range<i64>> = BTreeMap::new();
-        let mut set_back: BTreeMap<i32, SetBack> = BTreeMap::new();
+        let mut set_back: BTreeMap<i32, ClockRollback> = BTreeMap::new();
         let mut persist_at = self.clock.monotonic() + self.persist_interval;
         loop {
             let now = self.clock.now_ms();
@@ -381,14 +383,14 @@ impl ScheduleMessageService {
                 }
                 resting.remove(&level);
                 match self.deliver_level(level, now, &mut set_back, target) {
-                    Ok(Next::Idle) => {}
-                    Ok(Next::At(at)) => {
+                    Ok(ScheduleStep::Idle) => {}
+                    Ok(ScheduleStep::At(at)) => {
                         resting.insert(level, now..at);
                     }
-                    Ok(Next::Again) => again = true,
+                    Ok(ScheduleStep::Again) => again = true,
                     Err(failure) => {
                         tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
-                        resting.insert(level, now..now + failure.rest_ms());
+                        resting.insert(level, now..now + failure.retry_delay_ms());
                     }
                 }
             }
@@ -418,7 +420,8 @@ impl ScheduleMessageService {
             match next.map(|next| next - self.clock.now_ms()) {
                 Some(rest) if rest <= 0 => break,
                 Some(rest) => {
-                    let rest = Duration::from_millis(rest.min(LOOK_AT_CLOCK_MS).unsigned_abs());
+                    let rest =
+                        Duration::from_millis(rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs());
                     if self.changed.wait_for(&mut signal, rest).timed_out() {
                         break;
                     }
@@ -435,12 +438,12 @@ impl ScheduleMessageService {
         &self,
         level: i32,
         now: i64,
-        set_back: &mut BTreeMap<i32, SetBack>,
-        target: &Target,
-    ) -> Result<Next, Failure> {
+        set_back: &mut BTreeMap<i32, ClockRollback>,
+        target: &DeliveryTarget,
+    ) -> Result<ScheduleStep, DeliveryError> {
         let queue_id = queue_of_level(level);
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
-            return Ok(Next::Idle);
+            return Ok(ScheduleStep::Idle);
         };
         let (mut offset, era) = {
             let delivered = self.delivered.lock();
@@ -455,21 +458,21 @@ impl ScheduleMessageService {
                 .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
         let mut due: Vec<(u64, u32)> = Vec::new();
         let mut next = if units.is_empty() {
-            Next::Idle
+            ScheduleStep::Idle
         } else {
-            Next::Again
+            ScheduleStep::Again
         };
         for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
             let due_at =
                 self.correct_deliver_timestamp(level, (at, range.1), due_at, now, set_back);
             if due_at > now {
-                next = Next::At(due_at);
+                next = ScheduleStep::At(due_at);
                 break;
             }
             let place = (phy_offset.unsigned_abs(), size.unsigned_abs());
             if !self.store.is_visible(place.0, place.1) {
                 // It is in its queue, but not visible yet. Its arrival will wake this thread.
-                next = Next::Idle;
+                next = ScheduleStep::Idle;
                 break;
             }
             due.push(place);
@@ -480,15 +483,15 @@ impl ScheduleMessageService {
         let fit = batch_len(due.iter().map(|(_, size)| *size));
         if fit < due.len() {
             due.truncate(fit);
-            next = Next::Again;
+            next = ScheduleStep::Again;
         }
         let count = i64::try_from(due.len()).unwrap_or(0);
         let end = self.deliver(&due, target)?;
         self.advance(level, offset + count, end, era);
-        Ok(if matches!(next, Next::At(_)) {
+        Ok(if matches!(next, ScheduleStep::At(_)) {
             next
         } else {
-            Next::Again
+            ScheduleStep::Again
         })
     }
 
@@ -501,7 +504,7 @@ impl ScheduleMessageService {
         (at, max): (i64, i64),
         due_at: i64,
         now: i64,
-        set_back: &mut BTreeMap<i32, SetBack>,
+        set_back: &mut BTreeMap<i32, ClockRollback>,
     ) -> i64 {
         let monotonic = self.clock.monotonic();
         let delay = self.levels.delay_ms(level);
@@ -509,7 +512,7 @@ impl ScheduleMessageService {
         if known.is_none() && due_at <= now + delay + SMALL_STEP_MS {
             return due_at;
         }
-        let known = known.unwrap_or(SetBack {
+        let known = known.unwrap_or(ClockRollback {
             before: max,
             due: monotonic + Duration::from_millis(delay.unsigned_abs()),
         });
@@ -518,7 +521,11 @@ impl ScheduleMessageService {
     }
 
     /// Delivers the messages to their real topics. Returns the end of the last one.
-    fn deliver(&self, places: &[(u64, u32)], target: &Target) -> Result<u64, Failure> {
+    fn deliver(
+        &self,
+        places: &[(u64, u32)],
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
         let mut bytes = Vec::new();
         let records = self.store.read_records(places, &mut bytes);
         let mut due = Vec::with_capacity(records.len());
@@ -528,7 +535,10 @@ impl ScheduleMessageService {
                 continue;
             };
             match RecordView::parse(&bytes[record]) {
-                Ok(record) => due.extend(Delivery::restore(record, record.properties.into())),
+                Ok(record) => due.extend(DueMessageDeliverer::restore(
+                    record,
+                    record.properties.into(),
+                )),
                 Err(error) => {
                     tracing::error!(%error, "a delayed message cannot be read; dropped");
                 }
@@ -543,16 +553,16 @@ impl ScheduleMessageService {
             return;
         }
         delivered.unconfirmed.push_back((end, level, offset));
-        delivered.settle(self.store.confirm_offset());
+        delivered.mark_visible(self.store.confirm_offset());
         delivered.offsets.insert(level, offset);
         delivered.end = delivered.end.max(end);
         delivered.dirty = true;
     }
 }
 
-impl Delivered {
+impl ScheduleProgress {
     /// Notes that everything up to this position is visible.
-    fn settle(&mut self, confirm: u64) {
+    fn mark_visible(&mut self, confirm: u64) {
         while let Some(&(end, level, offset)) = self.unconfirmed.front()
             && end <= confirm
         {

@@ -3,7 +3,7 @@
 //!
 //! On every member of a group one thread reads the timer topic into the [`TimerIndex`]. On the master it also delivers:
 //! it sleeps until the next message is due, or until a timer message arrives. A slave asks its master for its progress
-//! (request 60), and continues from there when it becomes master, or when it acts for its master ([`Target`]).
+//! (request 60), and continues from there when it becomes master, or when it acts for its master ([`DeliveryTarget`]).
 //!
 //! Progress is stored only when the delivered messages are visible and on disk, so none is lost. After `kill -9`, a
 //! power cut or a change of the master, messages that were delivered since the last stored progress are delivered
@@ -23,20 +23,23 @@ use protocol::message::{
     RecordView, find_property, java_string_hash, property, remove_property, set_property,
 };
 use store::{
-    AppendPriority, Arrival, Clock, LastStop, Store, TIMER_DEL_UNIQKEY, TIMER_OUT_MS,
-    TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver, TimerIndex,
-    TimerKind, TimerProgress, TimerProgressFiles, TimerUnit, UpstreamTimers, timer_dir,
+    AppendPriority, Clock, LastShutdown, MessageArrival, MessageStore, TIMER_DEL_UNIQKEY,
+    TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver,
+    TimerIndex, TimerProgress, TimerProgressFiles, TimerRecordKind, TimerUnit, UpstreamTimerFiles,
+    timer_dir,
 };
 
-use super::delivery::{BATCH_MESSAGES, Delivery, Due, Failure, Target, batch_len};
+use super::delivery::{
+    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessage, DueMessageDeliverer, batch_len,
+};
 
 /// Interval in which the clock is checked. The wall clock decides when a message is due, and it may be changed while
 /// the thread sleeps.
-const LOOK_AT_CLOCK_MS: i64 = 1_000;
+const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
 /// If the clock is set back by less than this, nothing has to be corrected.
 const SMALL_STEP_MS: i64 = 2_000;
 /// Interval in which progress is synced to disk while it changes.
-const SYNC_EVERY: Duration = Duration::from_secs(5);
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stop waits until delivered messages are on disk. After that, the older progress is kept.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Properties of a delivered message: when it was stored in the timer topic, and when it was delivered.
@@ -59,14 +62,14 @@ pub struct TimerSettings {
 /// See the description of this module.
 pub struct TimerMessageService {
     root: PathBuf,
-    store: Arc<Store>,
+    store: Arc<MessageStore>,
     clock: Arc<dyn Clock>,
-    delivery: Delivery,
+    delivery: DueMessageDeliverer,
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
     /// The progress that is visible to consumers: the answer to request 60.
     progress: Mutex<TimerProgress>,
-    signal: Mutex<Signal>,
+    signal: Mutex<TimerSignal>,
     changed: Condvar,
     /// Locked while a batch is delivered.
     delivering: Mutex<()>,
@@ -74,32 +77,32 @@ pub struct TimerMessageService {
 }
 
 #[derive(Default)]
-struct Signal {
+struct TimerSignal {
     /// A field below was changed, or a timer message arrived.
     woken: bool,
     stopped: bool,
     /// Where this broker delivers to; None if another one delivers.
-    target: Option<Target>,
+    target: Option<DeliveryTarget>,
     /// Delivered messages that are not visible yet may have been lost.
     in_doubt: bool,
     /// The progress of another member of the group.
-    heard: Option<Heard>,
+    heard: Option<PeerTimerProgress>,
     /// A part of the log that should be deleted but contains waiting messages.
     expiring: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
-    begins_at: Option<LogEnd>,
+    begins_at: Option<TimerTopicEnd>,
 }
 
 /// The end of the timer topic and of the log.
 #[derive(Debug, Clone, Copy)]
-struct LogEnd {
+struct TimerTopicEnd {
     queue_offset: i64,
     phy_offset: u64,
 }
 
 /// The progress of another member of the group, from its answer to request 60.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heard {
+pub struct PeerTimerProgress {
     pub progress: TimerProgress,
     /// Position in the log. The progress may be used only when the local log reaches it: otherwise messages that count
     /// as delivered could be lost together with the other member.
@@ -109,7 +112,7 @@ pub struct Heard {
     pub from_master: bool,
 }
 
-impl Heard {
+impl PeerTimerProgress {
     /// Our brokers append their exact progress to upstream's fields. `end` is used for other brokers.
     pub fn decode(answer: &[u8], end: u64, from_master: bool) -> Option<Self> {
         let own = answer.get(TimerCheckpoint::LEN..).unwrap_or_default();
@@ -143,7 +146,7 @@ impl Heard {
 
 /// The next step of the thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum TimerStep {
     Idle,
     At(i64),
     Again,
@@ -153,9 +156,9 @@ impl TimerMessageService {
     pub fn new(
         root: PathBuf,
         settings: TimerSettings,
-        store: Arc<Store>,
+        store: Arc<MessageStore>,
         clock: Arc<dyn Clock>,
-        delivery: Delivery,
+        delivery: DueMessageDeliverer,
     ) -> Self {
         Self {
             root,
@@ -192,7 +195,7 @@ impl TimerMessageService {
     /// that message could count as delivered.
     pub fn correct_offset(&self) {
         let queue = self.store.find_queue(TIMER_TOPIC, 0);
-        let end = LogEnd {
+        let end = TimerTopicEnd {
             queue_offset: queue.map_or(0, |queue| queue.end_offset()),
             phy_offset: self.store.appended(),
         };
@@ -200,7 +203,7 @@ impl TimerMessageService {
     }
 
     /// Begins the delivery.
-    pub fn deliver_to(&self, target: Target) {
+    pub fn deliver_to(&self, target: DeliveryTarget) {
         self.wake(|signal| signal.target = Some(target));
     }
 
@@ -210,7 +213,7 @@ impl TimerMessageService {
         drop(self.delivering.lock());
     }
 
-    fn wake(&self, tell: impl FnOnce(&mut Signal)) {
+    fn wake(&self, tell: impl FnOnce(&mut TimerSignal)) {
         let mut signal = self.signal.lock();
         tell(&mut signal);
         signal.woken = true;
@@ -229,14 +232,14 @@ impl TimerMessageService {
     }
 
     /// Must be called with each batch of new records. Wakes the thread if one of them is a timer message.
-    pub fn arrived(&self, arrivals: &[Arrival]) {
+    pub fn on_messages_arrived(&self, arrivals: &[MessageArrival]) {
         if arrivals.iter().any(|one| one.queue.topic() == TIMER_TOPIC) {
             self.wake(|_| {});
         }
     }
 
     /// Uses the progress of another member, unless this broker delivers itself.
-    pub fn hear(&self, heard: Heard) {
+    pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
         self.wake(|signal| match signal.heard {
             Some(known) if heard.is_behind(&known.progress) => {}
             _ => signal.heard = Some(heard),
@@ -250,7 +253,7 @@ impl TimerMessageService {
     }
 
     /// Whether no timer message waits in this part of the log. If one does, the master copies it to the end of the log.
-    pub fn releases(&self, log: Range<u64>) -> bool {
+    pub fn can_release(&self, log: Range<u64>) -> bool {
         if !self.settings.enabled {
             return true;
         }
@@ -309,7 +312,7 @@ impl TimerMessageService {
 
     /// How far the delivery is behind: the seconds since the first waiting message was due, and the number of records in
     /// the timer topic that were not read yet.
-    pub fn behind(&self) -> (i64, i64) {
+    pub fn delivery_lag(&self) -> (i64, i64) {
         let due = self.index.lock().as_mut().and_then(|index| index.next());
         let late = due.map_or(0, |due| {
             self.clock.now_ms() - due - self.settings.precision_ms
@@ -327,7 +330,7 @@ impl TimerMessageService {
             None => 0,
         };
         drop(index);
-        Some(indexed + self.behind().1)
+        Some(indexed + self.delivery_lag().1)
     }
 
     /// The number of waiting messages of each of these topics that has any. The index contains only the hashes of the
@@ -369,20 +372,20 @@ impl TimerMessageService {
                 Ok(work) => break work,
                 Err(error) => {
                     tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
-                    if self.rest(&Failure::Later(String::new())) {
+                    if self.back_off(&DeliveryError::Later(String::new())) {
                         return;
                     }
                 }
             }
         };
         loop {
-            let stopped = match self.round(&mut work) {
+            let stopped = match self.run_once(&mut work) {
                 Ok(next) => self.wait(next),
                 Err(failure) => {
-                    if !matches!(failure, Failure::Busy(_)) {
+                    if !matches!(failure, DeliveryError::Busy(_)) {
                         tracing::warn!(%failure, "cannot deliver timer messages; will try again");
                     }
-                    self.rest(&failure)
+                    self.back_off(&failure)
                 }
             };
             if stopped {
@@ -395,19 +398,19 @@ impl TimerMessageService {
     }
 
     /// Sleeps until the given time or until it is woken. Returns whether the thread must end.
-    fn wait(&self, next: Next) -> bool {
+    fn wait(&self, next: TimerStep) -> bool {
         let mut signal = self.signal.lock();
-        while next != Next::Again && !signal.woken {
+        while next != TimerStep::Again && !signal.woken {
             match next {
-                Next::At(at) => match at - self.clock.now_ms() {
+                TimerStep::At(at) => match at - self.clock.now_ms() {
                     rest if rest <= 0 => break,
                     rest => {
-                        let rest = rest.min(LOOK_AT_CLOCK_MS).unsigned_abs();
+                        let rest = rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs();
                         self.changed
                             .wait_for(&mut signal, Duration::from_millis(rest));
                     }
                 },
-                Next::Idle | Next::Again => self.changed.wait(&mut signal),
+                TimerStep::Idle | TimerStep::Again => self.changed.wait(&mut signal),
             }
         }
         signal.woken = false;
@@ -415,8 +418,8 @@ impl TimerMessageService {
     }
 
     /// Pauses after a failure, even if messages arrive. Returns whether the thread must end.
-    fn rest(&self, failure: &Failure) -> bool {
-        let until = Instant::now() + Duration::from_millis(failure.rest_ms().unsigned_abs());
+    fn back_off(&self, failure: &DeliveryError) -> bool {
+        let until = Instant::now() + Duration::from_millis(failure.retry_delay_ms().unsigned_abs());
         let mut signal = self.signal.lock();
         while !signal.stopped && !self.changed.wait_until(&mut signal, until).timed_out() {}
         signal.stopped
@@ -424,13 +427,13 @@ impl TimerMessageService {
 
     fn record(&self, phy_offset: u64) -> Option<TimerUnit> {
         let record = self.store.record_at(phy_offset)?;
-        TimerUnit::of_record(&record).map(|(unit, _)| unit)
+        TimerUnit::from_record(&record).map(|(unit, _)| unit)
     }
 
     /// Continues where this broker or Apache's broker stopped.
-    fn open(&self) -> std::io::Result<Work> {
-        let power_lost = self.store.last_stop() == LastStop::PowerLost;
-        let upstream = UpstreamTimers::new(&self.root);
+    fn open(&self) -> std::io::Result<TimerWorkerState> {
+        let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
+        let upstream = UpstreamTimerFiles::new(&self.root);
         let checkpoint = upstream.checkpoint()?;
         let dir = timer_dir(&self.root);
         let (mut files, known) = TimerProgressFiles::open(&dir, power_lost, checkpoint.as_ref())?;
@@ -461,13 +464,13 @@ impl TimerMessageService {
                     queue_offset,
                 };
                 files.sync(&progress)?;
-                files.note(&progress)?;
+                files.save(&progress)?;
                 (index, progress)
             }
         };
         *self.index.lock() = Some(index);
         *self.progress.lock() = progress;
-        Ok(Work {
+        Ok(TimerWorkerState {
             files,
             upstream,
             progress,
@@ -492,16 +495,16 @@ impl TimerMessageService {
     fn with_index<T>(
         &self,
         what: impl FnOnce(&mut TimerIndex) -> std::io::Result<T>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, DeliveryError> {
         let mut index = self.index.lock();
         let index = index
             .as_mut()
-            .ok_or_else(|| Failure::Later("the timer index is not open".to_owned()))?;
-        what(index).map_err(|error| Failure::Later(format!("the timer index: {error}")))
+            .ok_or_else(|| DeliveryError::Later("the timer index is not open".to_owned()))?;
+        what(index).map_err(|error| DeliveryError::Later(format!("the timer index: {error}")))
     }
 
     /// One step of all tasks of the thread.
-    fn round(&self, work: &mut Work) -> Result<Next, Failure> {
+    fn run_once(&self, work: &mut TimerWorkerState) -> Result<TimerStep, DeliveryError> {
         let (target, in_doubt, heard, expiring, begins_at) = {
             let mut signal = self.signal.lock();
             (
@@ -513,11 +516,11 @@ impl TimerMessageService {
             )
         };
         if let Some(end) = begins_at {
-            work.go_back_to(end);
+            work.rewind_to(end);
         }
         if in_doubt {
             work.settle(self.store.confirm_offset());
-            self.go_on_from(work, work.settled.1)?;
+            self.resume_from(work, work.settled.1)?;
         }
         // Older progress is kept until the local log reaches it. Under load newer progress would always be too far
         // ahead.
@@ -528,19 +531,19 @@ impl TimerMessageService {
             work.unproven = None;
             if work.target.is_none() && !heard.is_behind(&work.progress) {
                 work.heard = heard.progress;
-                self.follow(work)?;
+                self.sync_from_master(work)?;
             }
         }
         let delivers = target.is_some();
         if delivers && work.target.is_none() {
-            self.go_on_from(work, work.progress)?;
+            self.resume_from(work, work.progress)?;
         }
         // A slave that acts for its master does not copy messages to the end of its log.
-        let is_master = matches!(target, Some(Target::OwnLog));
+        let is_master = matches!(target, Some(DeliveryTarget::OwnLog));
         work.target = target;
         let _delivering = delivers.then(|| self.delivering.lock());
         if delivers && self.signal.lock().target.is_none() {
-            return Ok(Next::Again);
+            return Ok(TimerStep::Again);
         }
         let now = self.clock.now_ms();
         if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
@@ -549,10 +552,10 @@ impl TimerMessageService {
         let more = self.index_arrivals(work, now)?;
         let mut next = match work.target.clone() {
             Some(target) => self.deliver_due(work, now, &target)?,
-            None => Next::Idle,
+            None => TimerStep::Idle,
         };
         if more {
-            next = Next::Again;
+            next = TimerStep::Again;
         }
         // A slot that is being delivered must not be changed, and earlier copies must be in the index first.
         if is_master && work.slot.is_none() {
@@ -565,29 +568,29 @@ impl TimerMessageService {
             }
             if !work.to_copy.is_empty() {
                 self.copy_batch(work)?;
-                next = Next::Again;
+                next = TimerStep::Again;
             }
         }
         if let Some(sync_at) = self.save(work)? {
             let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
             next = match next {
-                Next::Idle => Next::At(sync_at),
-                Next::At(at) => Next::At(at.min(sync_at)),
-                Next::Again => Next::Again,
+                TimerStep::Idle => TimerStep::At(sync_at),
+                TimerStep::At(at) => TimerStep::At(at.min(sync_at)),
+                TimerStep::Again => TimerStep::Again,
             };
         }
         Ok(next)
     }
 
     /// Uses the progress of the master. This log is a copy of the master's log.
-    fn follow(&self, work: &mut Work) -> Result<(), Failure> {
+    fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
         let progress = TimerProgress {
             queue_offset: work.heard.queue_offset.min(work.cursor),
             ..work.heard
         };
         if progress.read_time_ms < work.progress.read_time_ms {
             // The master's clock was set back, or a new master has older progress.
-            self.go_on_from(work, progress)?;
+            self.resume_from(work, progress)?;
         }
         self.with_index(|index| index.skip_until(progress.read_time_ms))?;
         work.advance(0, progress);
@@ -595,7 +598,11 @@ impl TimerMessageService {
     }
 
     /// Opens the index again and continues from an earlier progress.
-    fn go_on_from(&self, work: &mut Work, progress: TimerProgress) -> Result<(), Failure> {
+    fn resume_from(
+        &self,
+        work: &mut TimerWorkerState,
+        progress: TimerProgress,
+    ) -> Result<(), DeliveryError> {
         let dir = timer_dir(&self.root);
         self.with_index(|index| {
             *index = TimerIndex::open(dir, progress.read_time_ms)?;
@@ -613,7 +620,7 @@ impl TimerMessageService {
 
     /// All messages that are due before the clock's former time are already delivered, and must not be delivered again.
     /// Messages that are sent from now on may be due in the same period and have to wait.
-    fn clock_set_back(&self, work: &mut Work, now: i64) -> Result<(), Failure> {
+    fn clock_set_back(&self, work: &mut TimerWorkerState, now: i64) -> Result<(), DeliveryError> {
         let delivered = work.progress.read_time_ms;
         tracing::warn!(
             seconds = (delivered - now) / 1000,
@@ -632,7 +639,7 @@ impl TimerMessageService {
 
     /// Reads new records of the timer topic into the index. Messages that are overdue are delivered at once. Returns
     /// whether there are more records.
-    fn index_arrivals(&self, work: &mut Work, now: i64) -> Result<bool, Failure> {
+    fn index_arrivals(&self, work: &mut TimerWorkerState, now: i64) -> Result<bool, DeliveryError> {
         let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
             return Ok(false);
         };
@@ -672,7 +679,7 @@ impl TimerMessageService {
         for (record, offset) in records.into_iter().zip(from..) {
             let found = record.and_then(|place| {
                 let record = &bytes[place];
-                Some((record, TimerUnit::of_record(record)?))
+                Some((record, TimerUnit::from_record(record)?))
             });
             let Some((record, (unit, replaced))) = found else {
                 gone += 1;
@@ -684,7 +691,7 @@ impl TimerMessageService {
             if work.target.is_none() || unit.due_ms >= work.progress.read_time_ms {
                 waiting.extend(replaced);
                 waiting.push(unit);
-            } else if unit.kind != TimerKind::Delete {
+            } else if unit.kind != TimerRecordKind::Delete {
                 late.push(record);
             }
         }
@@ -722,7 +729,12 @@ impl TimerMessageService {
     }
 
     /// Delivers one batch of due messages.
-    fn deliver_due(&self, work: &mut Work, now: i64, target: &Target) -> Result<Next, Failure> {
+    fn deliver_due(
+        &self,
+        work: &mut TimerWorkerState,
+        now: i64,
+        target: &DeliveryTarget,
+    ) -> Result<TimerStep, DeliveryError> {
         let precision = self.settings.precision_ms;
         // A slot is delivered when the next one begins, so no message is early.
         let until = now - precision;
@@ -732,7 +744,7 @@ impl TimerMessageService {
                 Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress)?,
                 None => {
                     let next = self.with_index(|index| Ok(index.next()))?;
-                    return Ok(next.map_or(Next::Idle, |next| Next::At(next + precision)));
+                    return Ok(next.map_or(TimerStep::Idle, |next| TimerStep::At(next + precision)));
                 }
             },
         };
@@ -758,7 +770,7 @@ impl TimerMessageService {
         if progress.read_time_ms >= work.progress.read_time_ms {
             work.advance(end, progress);
         }
-        Ok(Next::Again)
+        Ok(TimerStep::Again)
     }
 
     /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
@@ -767,12 +779,13 @@ impl TimerMessageService {
         due_ms: i64,
         units: Vec<TimerUnit>,
         progress: &TimerProgress,
-    ) -> Result<Slot, Failure> {
+    ) -> Result<TimerSlot, DeliveryError> {
         let has = |kind| units.iter().any(|unit| unit.kind == kind);
-        let (has_deleted, has_rolled) = (has(TimerKind::Delete), has(TimerKind::Rolled));
-        let mut cancellations = Cancellations::default();
+        let (has_deleted, has_rolled) =
+            (has(TimerRecordKind::Delete), has(TimerRecordKind::Rolled));
+        let mut cancellations = TimerCancellations::default();
         if has_deleted || has_rolled {
-            let wanted = |unit: &&TimerUnit| has_rolled || unit.kind == TimerKind::Delete;
+            let wanted = |unit: &&TimerUnit| has_rolled || unit.kind == TimerRecordKind::Delete;
             let places: Vec<_> = units.iter().filter(wanted).map(place).collect();
             let mut bytes = Vec::new();
             for places in places.chunks(BATCH_MESSAGES) {
@@ -786,9 +799,9 @@ impl TimerMessageService {
             }
         }
         let is_open = |unit: &TimerUnit| {
-            unit.kind != TimerKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
+            unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
         };
-        Ok(Slot {
+        Ok(TimerSlot {
             due_ms,
             units: units.into_iter().filter(is_open).collect(),
             at: 0,
@@ -796,7 +809,12 @@ impl TimerMessageService {
         })
     }
 
-    fn deliver_batch(&self, slot: &mut Slot, now: i64, target: &Target) -> Result<u64, Failure> {
+    fn deliver_batch(
+        &self,
+        slot: &mut TimerSlot,
+        now: i64,
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
         let places: Vec<_> = slot.units[slot.at..]
             .iter()
             .take(BATCH_MESSAGES)
@@ -831,11 +849,18 @@ impl TimerMessageService {
     }
 
     /// Finds the waiting messages of a part of the log that should be deleted.
-    fn plan_copies(&self, work: &mut Work, log: Range<u64>) -> Result<(), Failure> {
+    fn plan_copies(
+        &self,
+        work: &mut TimerWorkerState,
+        log: Range<u64>,
+    ) -> Result<(), DeliveryError> {
         let from = work.progress.read_time_ms;
         let mut units = self.with_index(|index| index.only_in(from, log))?;
         let bytes = units.iter().map(|unit| unit.size as usize).sum();
-        if let Err(error) = self.store.admits(AppendPriority::Essential, || bytes) {
+        if let Err(error) = self
+            .store
+            .check_writable(AppendPriority::Essential, || bytes)
+        {
             // A part of the copies would free nothing, and take the room that consumers need.
             tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
             return Ok(());
@@ -850,7 +875,7 @@ impl TimerMessageService {
     }
 
     /// Copies one batch of these messages to the end of the log.
-    fn copy_batch(&self, work: &mut Work) -> Result<(), Failure> {
+    fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
         let progress = work.progress;
         work.to_copy
             .retain(|unit| !progress.is_delivered(unit.due_ms, unit.phy_offset));
@@ -873,30 +898,35 @@ impl TimerMessageService {
             );
             set(TIMER_ROLLED_FROM, position.to_string());
             let properties = Cow::Owned(properties);
-            copies.push(Delivery::message(TIMER_TOPIC, 0, record, properties));
+            copies.push(DueMessageDeliverer::message(
+                TIMER_TOPIC,
+                0,
+                record,
+                properties,
+            ));
         }
-        let end = self.delivery.deliver(&copies, &Target::OwnLog)?;
+        let end = self.delivery.deliver(&copies, &DeliveryTarget::OwnLog)?;
         work.to_copy.drain(..count);
         work.copied_until = work.copied_until.max(end);
         Ok(())
     }
 
     /// Stores the progress that is visible to consumers. Returns when to call it again, if there is more to store.
-    fn save(&self, work: &mut Work) -> Result<Option<Duration>, Failure> {
-        let io = |error| Failure::Later(format!("the progress of timer messages: {error}"));
+    fn save(&self, work: &mut TimerWorkerState) -> Result<Option<Duration>, DeliveryError> {
+        let io = |error| DeliveryError::Later(format!("the progress of timer messages: {error}"));
         work.settle(self.store.confirm_offset());
         let (_, settled) = work.settled;
         if settled != work.noted {
-            work.files.note(&settled).map_err(io)?;
+            work.files.save(&settled).map_err(io)?;
             work.noted = settled;
             *self.progress.lock() = settled;
         }
         if settled == work.synced {
-            return Ok((!work.unsettled.is_empty()).then_some(LOOK_AGAIN));
+            return Ok((!work.unsettled.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
         }
         let since = self.clock.monotonic().saturating_sub(work.synced_at);
-        if since < SYNC_EVERY {
-            return Ok(Some(SYNC_EVERY - since));
+        if since < SYNC_INTERVAL {
+            return Ok(Some(SYNC_INTERVAL - since));
         }
         let (end, progress) = *work.checkpoint.get_or_insert(work.settled);
         if self.store.flushed() < end {
@@ -904,23 +934,27 @@ impl TimerMessageService {
         } else {
             self.sync(work, progress)?;
         }
-        Ok(Some(LOOK_AGAIN))
+        Ok(Some(PROGRESS_POLL_INTERVAL))
     }
 
     /// Syncs the index and the progress. The delivered messages are already on disk.
-    fn sync(&self, work: &mut Work, settled: TimerProgress) -> Result<(), Failure> {
+    fn sync(
+        &self,
+        work: &mut TimerWorkerState,
+        settled: TimerProgress,
+    ) -> Result<(), DeliveryError> {
         self.with_index(TimerIndex::sync)?;
         work.files
             .sync(&settled)
-            .map_err(|error| Failure::Later(error.to_string()))?;
-        self.with_index(|index| index.forget_before(settled.read_time_ms))?;
+            .map_err(|error| DeliveryError::Later(error.to_string()))?;
+        self.with_index(|index| index.delete_files_before(settled.read_time_ms))?;
         work.checkpoint = None;
         work.synced = settled;
         work.synced_at = self.clock.monotonic();
         Ok(())
     }
 
-    fn close(&self, mut work: Work) -> Result<(), Failure> {
+    fn close(&self, mut work: TimerWorkerState) -> Result<(), DeliveryError> {
         self.store.drive();
         work.settle(self.store.confirm_offset());
         let (end, settled) = work.settled;
@@ -932,7 +966,7 @@ impl TimerMessageService {
         if self.store.config().frames.is_none() {
             self.write_for_upstream(&mut work, &settled)
                 .map_err(|error| {
-                    Failure::Later(format!(
+                    DeliveryError::Later(format!(
                         "the files of the original's timer wheel cannot be written: {error}"
                     ))
                 })?;
@@ -941,7 +975,11 @@ impl TimerMessageService {
     }
 
     /// Writes the files of upstream's timer wheel, so that Apache's broker can continue with this store.
-    fn write_for_upstream(&self, work: &mut Work, settled: &TimerProgress) -> std::io::Result<()> {
+    fn write_for_upstream(
+        &self,
+        work: &mut TimerWorkerState,
+        settled: &TimerProgress,
+    ) -> std::io::Result<()> {
         let max = self.store.max_offset(TIMER_TOPIC, 0);
         if max == 0 && work.upstream.checkpoint()?.is_none() {
             return Ok(());
@@ -970,10 +1008,10 @@ impl TimerMessageService {
 }
 
 /// Interval in which waiting progress is checked.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The message as consumers get it.
-fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<Due<'a>> {
+fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
     let mut properties = record.properties.to_vec();
     if record.property(TIMER_ROLLED_FROM).is_some() {
         remove_property(&mut properties, TIMER_ROLLED_FROM);
@@ -983,7 +1021,7 @@ fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<Due<'a>> {
     };
     set(TIMER_ENQUEUE_MS, record.store_timestamp);
     set(TIMER_DEQUEUE_MS, now);
-    Delivery::restore(record, Cow::Owned(properties))
+    DueMessageDeliverer::restore(record, Cow::Owned(properties))
 }
 
 fn place(unit: &TimerUnit) -> (u64, u32) {
@@ -997,28 +1035,28 @@ fn roll_times(properties: &[u8]) -> i64 {
 }
 
 /// Messages that are due at the same time, in the order in which they were sent.
-struct Slot {
+struct TimerSlot {
     due_ms: i64,
     units: Vec<TimerUnit>,
     /// Number of delivered messages.
     at: usize,
-    cancellations: Cancellations,
+    cancellations: TimerCancellations,
 }
 
 /// The real topic of a timer record, and a `UNIQ_KEY`.
-type MessageKey = (Vec<u8>, Vec<u8>);
+type TimerMessageKey = (Vec<u8>, Vec<u8>);
 
 /// The messages of a slot that are not delivered. A record cancels only messages of its own topic.
 #[derive(Default)]
-struct Cancellations {
-    recalled: HashSet<MessageKey>,
+struct TimerCancellations {
+    recalled: HashSet<TimerMessageKey>,
     /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
     /// long time; only the last copy is delivered.
-    rolled: HashMap<MessageKey, i64>,
+    rolled: HashMap<TimerMessageKey, i64>,
 }
 
-impl Cancellations {
-    fn key(properties: &[u8], name: &str) -> Option<MessageKey> {
+impl TimerCancellations {
+    fn key(properties: &[u8], name: &str) -> Option<TimerMessageKey> {
         let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
         Some((value(property::REAL_TOPIC)?, value(name)?))
     }
@@ -1049,9 +1087,9 @@ impl Cancellations {
 }
 
 /// The state of the thread.
-struct Work {
+struct TimerWorkerState {
     files: TimerProgressFiles,
-    upstream: UpstreamTimers,
+    upstream: UpstreamTimerFiles,
     /// Includes delivered messages that are not visible yet.
     progress: TimerProgress,
     /// End of the last message in the log that `progress` includes.
@@ -1060,7 +1098,7 @@ struct Work {
     cursor: i64,
     /// Offset and position of the last record in the index. If another record has this offset, the log was truncated.
     last: Option<(i64, u64)>,
-    slot: Option<Slot>,
+    slot: Option<TimerSlot>,
     /// Progress that counts when the log is visible up to the given position.
     unsettled: VecDeque<(u64, TimerProgress)>,
     settled: (u64, TimerProgress),
@@ -1073,16 +1111,16 @@ struct Work {
     /// The last progress of another member.
     heard: TimerProgress,
     /// The same, while the local log has not reached it.
-    unproven: Option<Heard>,
+    unproven: Option<PeerTimerProgress>,
     /// Where this broker delivers to; None if another one delivers.
-    target: Option<Target>,
+    target: Option<DeliveryTarget>,
     /// Messages to copy out of a file that should be deleted.
     to_copy: VecDeque<TimerUnit>,
     /// End of the last copy.
     copied_until: u64,
 }
 
-impl Work {
+impl TimerWorkerState {
     fn advance(&mut self, end: u64, progress: TimerProgress) {
         self.end = self.end.max(end);
         if progress == self.progress {
@@ -1096,7 +1134,7 @@ impl Work {
     }
 
     /// Corrects progress that belongs to a longer log than this one.
-    fn go_back_to(&mut self, end: LogEnd) {
+    fn rewind_to(&mut self, end: TimerTopicEnd) {
         let offset = self.progress.queue_offset.max(self.cursor);
         if offset <= end.queue_offset {
             return;
@@ -1151,7 +1189,7 @@ mod tests {
         ] {
             let mut record = message("A");
             set_property(&mut record, name, value.as_bytes());
-            let mut cancellations = Cancellations::default();
+            let mut cancellations = TimerCancellations::default();
             cancellations.add(&record);
             assert!(cancellations.covers(&message("A")), "{name}={value}");
             assert!(!cancellations.covers(&message("B")), "{name}={value}");

@@ -2,22 +2,22 @@
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::{APPEND_BYTES, Error, Member, Watermark};
-use crate::entry::{Descriptor, EntryLog, Kind, StateFile};
-use crate::gate::Closed;
-use crate::message::{MAX_ENTRIES, Snapshot};
+use super::{APPEND_BYTES, CommitWatermark, RaftMember, RaftMemberError};
+use crate::entry::{EntryDescriptor, EntryLog, HardStateStore, RaftEntryKind};
+use crate::gate::GateClosed;
+use crate::message::{MAX_ENTRIES, RaftSnapshot};
 use crate::storage::to_entry;
 
 /// The entries, frames and snapshot of a message that are not yet in the log.
-pub(super) struct Staged<'a> {
-    pub(super) entries: &'a [Descriptor],
+pub(super) struct StagedEntries<'a> {
+    pub(super) entries: &'a [EntryDescriptor],
     pub(super) frames: &'a [u8],
-    pub(super) snapshot: Option<&'a Snapshot>,
+    pub(super) snapshot: Option<&'a RaftSnapshot>,
 }
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Takes the frames that the send path appended, and proposes them.
-    pub fn pump(&mut self) -> Result<(), Error> {
+    pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
         if self.leading.is_none() {
             return Ok(());
         }
@@ -27,7 +27,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 
     /// Proposes the frames that got an index, in batches of about one message each, so that the library holds no more
     /// than that.
-    pub(super) fn propose_frames(&mut self) -> Result<(), Error> {
+    pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
         let mut frames = std::mem::take(&mut self.taken);
         self.gate.take(&mut frames);
         let mut rest = &frames[..];
@@ -53,7 +53,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 || self.raw.raft.step(proposal).is_err()
             {
                 // The library refused. These frames and all frames behind them never become entries.
-                self.gate.close(Closed::Paused);
+                self.gate.close(GateClosed::Paused);
                 self.drop_frames(rest)?;
                 if self.leading.is_some() && self.opened && self.transfer.is_none() {
                     self.open_gate();
@@ -70,7 +70,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Cuts frames that got an index and will not become entries off the log. The gate is closed.
-    pub(super) fn drop_frames(&mut self, first: &[Descriptor]) -> Result<(), Error> {
+    pub(super) fn drop_frames(&mut self, first: &[EntryDescriptor]) -> Result<(), RaftMemberError> {
         let mut behind = Vec::new();
         self.gate.take(&mut behind);
         let log = &mut self.raw.mut_store().log;
@@ -83,12 +83,12 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         }
         if let Some(from) = from {
             log.truncate_from(from.index)?;
-            self.tell_cut(from.position);
+            self.report_truncation(from.position);
         }
         Ok(())
     }
 
-    pub(super) fn tell_cut(&mut self, position: u64) {
+    pub(super) fn report_truncation(&mut self, position: u64) {
         let cut = self.out.cut.unwrap_or(u64::MAX).min(position);
         self.out.cut = Some(cut);
     }
@@ -99,8 +99,8 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         &mut self,
         first: u64,
         entries: &[Entry],
-        staged: Option<Staged<'_>>,
-    ) -> Result<(), Error> {
+        staged: Option<StagedEntries<'_>>,
+    ) -> Result<(), RaftMemberError> {
         let store = self.raw.mut_store();
         if first <= store.log.last_index() {
             let cut = store.log.entry(first).map(|d| d.position);
@@ -112,7 +112,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             }
             self.held.retain(|m| m.index < first);
             if let Some(cut) = cut {
-                self.tell_cut(cut);
+                self.report_truncation(cut);
             }
         }
         let store = self.raw.mut_store();
@@ -124,25 +124,27 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 match self.proposed.pop_front() {
                     Some(frame) if frame.index == entry.index && frame.term == entry.term => {
                         store.log.adopt(&frame)?;
-                        if frame.kind == Kind::Tables {
+                        if frame.kind == RaftEntryKind::Tables {
                             store.tables.insert(frame.index);
                         }
                     }
-                    Some(_) => return Err(Error::State("an entry is not the frame it was")),
+                    Some(_) => {
+                        return Err(RaftMemberError::State("an entry is not the frame it was"));
+                    }
                     None => match self.changing.take() {
                         Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
-                            own(&mut store.log, Kind::Change, &change.encode())?;
+                            own(&mut store.log, RaftEntryKind::Change, &change.encode())?;
                             store.changes.insert(entry.index);
                         }
                         _ => {
-                            own(&mut store.log, Kind::Empty, &[])?;
+                            own(&mut store.log, RaftEntryKind::Empty, &[])?;
                         }
                     },
                 }
             }
             return Ok(());
         }
-        let staged = staged.ok_or(Error::State("entries came from nowhere"))?;
+        let staged = staged.ok_or(RaftMemberError::State("entries came from nowhere"))?;
         let mut rest = staged.frames;
         for d in staged.entries {
             let (frame, behind) = rest.split_at(d.len as usize);
@@ -152,9 +154,9 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             }
             store.log.append(d, frame)?;
             match d.kind {
-                Kind::Change => store.changes.insert(d.index),
-                Kind::Tables => store.tables.insert(d.index),
-                Kind::Records | Kind::Empty => false,
+                RaftEntryKind::Change => store.changes.insert(d.index),
+                RaftEntryKind::Tables => store.tables.insert(d.index),
+                RaftEntryKind::Records | RaftEntryKind::Empty => false,
             };
         }
         debug_assert_eq!(
@@ -166,14 +168,14 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 }
 
 /// Where the committed part of the log ends.
-pub(super) fn watermark(log: &impl EntryLog, committed: u64) -> Watermark {
+pub(super) fn watermark(log: &impl EntryLog, committed: u64) -> CommitWatermark {
     let base = log.base();
     let position = if committed <= base.index {
         Some(base.position)
     } else {
         log.entry(committed).map(|d| d.end())
     };
-    position.map_or(Watermark::default(), |position| Watermark {
+    position.map_or(CommitWatermark::default(), |position| CommitWatermark {
         index: committed,
         position,
     })

@@ -4,22 +4,27 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
-use super::{CLOSE_ENTRIES, Error, Member, Refused};
-use crate::entry::{Change, Conf, EntryLog, MAX_ADDRESS, MAX_MEMBERS, StateFile};
-use crate::gate::Closed;
+use super::{MAX_LAG_ENTRIES, RaftMember, RaftMemberError, RaftRequestError};
+use crate::entry::{
+    EntryLog, HardStateStore, MAX_ADDRESS, MAX_MEMBERS, Membership, MembershipChange,
+};
+use crate::gate::GateClosed;
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
     /// [`Output::conf`](super::Output::conf) reports it.
-    pub fn propose(&mut self, change: Change) -> Result<Result<u64, Refused>, Error> {
+    pub fn propose(
+        &mut self,
+        change: MembershipChange,
+    ) -> Result<Result<u64, RaftRequestError>, RaftMemberError> {
         if let Err(refused) = self.allowed(&change) {
             return Ok(Err(refused));
         }
         // Frames that have an index come before the change. The gate opens again behind it.
-        self.gate.close(Closed::Paused);
+        self.gate.close(GateClosed::Paused);
         self.propose_frames()?;
         if self.leading.is_none() {
-            return Ok(Err(Refused::NotLeader));
+            return Ok(Err(RaftRequestError::NotLeader));
         }
         let index = self.raw.raft.raft_log.last_index() + 1;
         let mut proposal = ConfChange::default();
@@ -33,11 +38,11 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             self.open_gate();
         }
         self.follow_up()?;
-        Ok(proposed.map(|()| index).map_err(|_| Refused::Busy))
+        Ok(proposed.map(|()| index).map_err(|_| RaftRequestError::Busy))
     }
 
-    pub(super) fn conf(&self) -> &Conf {
-        static NOBODY: Conf = Conf {
+    pub(super) fn conf(&self) -> &Membership {
+        static NOBODY: Membership = Membership {
             voters: Vec::new(),
             learners: Vec::new(),
             addresses: BTreeMap::new(),
@@ -49,37 +54,37 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             .map_or(&NOBODY, |(_, conf)| conf)
     }
 
-    fn allowed(&self, change: &Change) -> Result<(), Refused> {
+    fn allowed(&self, change: &MembershipChange) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
-            return Err(Refused::NotLeader);
+            return Err(RaftRequestError::NotLeader);
         }
         let raft = &self.raw.raft;
         if self.transfer.is_some() || raft.has_pending_conf() {
-            return Err(Refused::Busy);
+            return Err(RaftRequestError::Busy);
         }
         let conf = self.conf();
         let id = change.id();
         let next = conf.after(change);
         match change {
-            Change::AddLearner { address, .. } => {
+            MembershipChange::AddLearner { address, .. } => {
                 let room = next.voters.len() + next.learners.len() <= MAX_MEMBERS;
                 if conf.contains(id) || id == 0 || !room || address.len() > MAX_ADDRESS {
-                    return Err(Refused::Member(id));
+                    return Err(RaftRequestError::Member(id));
                 }
             }
-            Change::Promote { .. } => {
+            MembershipChange::Promote { .. } => {
                 let Some(progress) = raft.prs().get(id).filter(|_| conf.learners.contains(&id))
                 else {
-                    return Err(Refused::Member(id));
+                    return Err(RaftRequestError::Member(id));
                 };
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
-                if lag > CLOSE_ENTRIES || !self.active(id) || self.unsure.contains(&id) {
-                    return Err(Refused::Lagging { id, lag });
+                if lag > MAX_LAG_ENTRIES || !self.active(id) || self.unsure.contains(&id) {
+                    return Err(RaftRequestError::Lagging { id, lag });
                 }
             }
-            Change::Remove { .. } => {
+            MembershipChange::Remove { .. } => {
                 if !conf.contains(id) || id == self.id {
-                    return Err(Refused::Member(id));
+                    return Err(RaftRequestError::Member(id));
                 }
                 let active = next
                     .voters
@@ -87,7 +92,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                     .filter(|&&v| v == self.id || self.active(v))
                     .count();
                 if active < raft::majority(next.voters.len()) {
-                    return Err(Refused::Quorum {
+                    return Err(RaftRequestError::Quorum {
                         active,
                         voters: next.voters.len(),
                     });
@@ -98,7 +103,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Applies committed entries that are persisted here: their membership changes are in force from now on.
-    pub(super) fn apply(&mut self, committed: &[Entry]) -> Result<(), Error> {
+    pub(super) fn apply(&mut self, committed: &[Entry]) -> Result<(), RaftMemberError> {
         let Some(last) = committed.last() else {
             return Ok(());
         };
@@ -110,10 +115,14 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             let log = self.log();
             let payload = match log.entry(entry.index) {
                 Some(d) => log.payload(&d)?,
-                None => return Err(Error::State("a change of the membership cannot be read")),
+                None => {
+                    return Err(RaftMemberError::State(
+                        "a change of the membership cannot be read",
+                    ));
+                }
             };
-            let change = Change::decode(&payload)
-                .ok_or(Error::State("a change of the membership is none"))?;
+            let change = MembershipChange::decode(&payload)
+                .ok_or(RaftMemberError::State("a change of the membership is none"))?;
             let mut applied = ConfChange::default();
             applied.set_node_id(change.id());
             applied.set_change_type(change_type(&change));
@@ -123,7 +132,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             store.changes.remove(&entry.index);
             store.hard.confs.push((entry.index, next.clone()));
             store.hard.commit = store.hard.commit.max(entry.index);
-            if matches!(change, Change::Remove { .. }) {
+            if matches!(change, MembershipChange::Remove { .. }) {
                 self.rejoined.remove(&change.id());
                 self.barriers.remove(&change.id());
                 self.unsure.remove(&change.id());
@@ -145,10 +154,10 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 }
 
-fn change_type(change: &Change) -> ConfChangeType {
+fn change_type(change: &MembershipChange) -> ConfChangeType {
     match change {
-        Change::AddLearner { .. } => ConfChangeType::AddLearnerNode,
-        Change::Promote { .. } => ConfChangeType::AddNode,
-        Change::Remove { .. } => ConfChangeType::RemoveNode,
+        MembershipChange::AddLearner { .. } => ConfChangeType::AddLearnerNode,
+        MembershipChange::Promote { .. } => ConfChangeType::AddNode,
+        MembershipChange::Remove { .. } => ConfChangeType::RemoveNode,
     }
 }

@@ -3,12 +3,12 @@
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::{APPEND_BYTES, Member};
-use crate::entry::{Descriptor, EntryLog, MAX_MEMBERS, Standing, StateFile};
-use crate::message::{MAX_ENTRIES, PeerMessage, Snapshot, Type};
+use super::{APPEND_BYTES, RaftMember};
+use crate::entry::{EntryDescriptor, EntryLog, HardStateStore, MAX_MEMBERS, RecoveryState};
+use crate::message::{MAX_ENTRIES, PeerMessage, PeerMessageType, RaftSnapshot};
 use crate::storage::{to_conf_state, to_entry};
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Whether the library may see the message. It panics on messages that no correct member sends.
     pub(super) fn admit(&mut self, m: &mut PeerMessage, frames: &[u8]) -> bool {
         if m.to != self.id || m.from == self.id || m.frames_len() != frames.len() as u64 {
@@ -42,7 +42,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         let log = &raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
         match m.kind {
-            Type::Append => {
+            PeerMessageType::Append => {
                 if !self.placed || m.log_term > m.term {
                     return false;
                 }
@@ -58,32 +58,36 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 });
                 whole && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
             }
-            Type::Heartbeat => {
+            PeerMessageType::Heartbeat => {
                 // A member that may have lost its tail must not apply the leader's commit index to its own log.
                 if !self.sound() || m.commit > last {
                     m.commit = 0;
                 }
                 true
             }
-            Type::AppendResponse => m.index <= last && m.reject_hint <= last,
-            Type::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
+            PeerMessageType::AppendResponse => m.index <= last && m.reject_hint <= last,
+            PeerMessageType::Snapshot => m.snapshot.as_ref().is_some_and(|s| {
                 !s.conf.voters.is_empty()
                     && s.base.term <= m.term
                     && (s.base.index == 0) == (s.base.term == 0)
             }),
-            Type::TimeoutNow => {
+            PeerMessageType::TimeoutNow => {
                 m.from == raft.leader_id
                     && m.term == raft.term
                     && log.persisted == last
                     && self.sound()
-                    && self.unfit().is_none()
+                    && self.ineligibility().is_none()
             }
             // A member that has forgotten its votes grants one only to a request that was sent in this session. An
             // older request may be older than a vote that it has forgotten.
-            Type::Vote if self.standing() == Standing::Blank && m.to_session != self.session() => {
+            PeerMessageType::Vote
+                if self.standing() == RecoveryState::Empty && m.to_session != self.session() =>
+            {
                 false
             }
-            Type::Vote | Type::PreVote => m.commit_term <= m.term && m.log_term <= m.term,
+            PeerMessageType::Vote | PeerMessageType::PreVote => {
+                m.commit_term <= m.term && m.log_term <= m.term
+            }
             _ => true,
         }
     }
@@ -99,7 +103,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Sends a message of the library as one of ours. Entries become descriptors, which say where their frames lie.
-    pub(super) fn send(&mut self, mut m: Message) {
+    pub(super) fn send_raft_message(&mut self, mut m: Message) {
         let Some(kind) = to_kind(m.get_msg_type()) else {
             return;
         };
@@ -113,8 +117,8 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         ours.reject_hint = m.reject_hint;
         ours.context = m.context.to_vec();
         match kind {
-            Type::Append => return self.send_entries(ours, &m.entries),
-            Type::Snapshot => {
+            PeerMessageType::Append => return self.send_entries(ours, &m.entries),
+            PeerMessageType::Snapshot => {
                 let store = self.raw.store();
                 let base = store.log.base();
                 let conf = store.hard.conf_at(base.index).cloned();
@@ -125,17 +129,23 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 else {
                     return;
                 };
-                ours.snapshot = Some(Box::new(Snapshot { base, conf }));
+                ours.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
             }
-            Type::RejoinResponse => {
+            PeerMessageType::RejoinResponse => {
                 if let Some(entry) = m.take_entries().first() {
                     ours.context = entry.data.to_vec();
                 }
             }
-            Type::Vote | Type::PreVote if !self.placed && self.log().last_index() > 0 => return,
-            Type::VoteResponse if !m.reject => self.granted = Some((m.term, m.to)),
-            Type::HeartbeatResponse if self.standing() == Standing::Blank => ours.context.clear(),
-            Type::AppendResponse if !m.reject => {
+            PeerMessageType::Vote | PeerMessageType::PreVote
+                if !self.placed && self.log().last_index() > 0 =>
+            {
+                return;
+            }
+            PeerMessageType::VoteResponse if !m.reject => self.granted = Some((m.term, m.to)),
+            PeerMessageType::HeartbeatResponse if self.standing() == RecoveryState::Empty => {
+                ours.context.clear()
+            }
+            PeerMessageType::AppendResponse if !m.reject => {
                 if !self.sound() {
                     // A member that may have lost entries may acknowledge only entries that are committed already.
                     ours.index = ours.index.min(self.raw.raft.raft_log.committed);
@@ -147,7 +157,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             }
             _ => {}
         }
-        self.say(ours);
+        self.send(ours);
     }
 
     /// Sends the entries of one library message. They may need several messages, each with about [`APPEND_BYTES`] of
@@ -172,64 +182,64 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                     (d.index - 1, now.entries.last().map_or(0, |e| e.term));
                 bytes = u64::from(d.len);
                 let full = std::mem::replace(&mut now, next);
-                self.say(full);
+                self.send(full);
             }
             now.entries.push(d);
         }
         if entries.is_empty() || !now.entries.is_empty() {
-            self.say(now);
+            self.send(now);
         }
     }
 
-    pub(super) fn say(&mut self, mut m: PeerMessage) {
+    pub(super) fn send(&mut self, mut m: PeerMessage) {
         let unfit = self.unfit_at.is_some();
         let hard = &self.raw.store().hard;
         m.session = hard.session;
         m.to_session = self.sessions.get(&m.to).copied().unwrap_or(0);
-        m.unsure = hard.standing != Standing::Sound;
-        m.blank = hard.standing == Standing::Blank;
+        m.unsure = hard.standing != RecoveryState::Recovered;
+        m.blank = hard.standing == RecoveryState::Empty;
         m.unfit = unfit;
         m.all_voted = self.leading.is_some() && self.all_voted == Some(self.raw.raft.term);
         self.out.messages.push(m);
     }
 }
 
-fn to_kind(kind: MessageType) -> Option<Type> {
+fn to_kind(kind: MessageType) -> Option<PeerMessageType> {
     Some(match kind {
-        MessageType::MsgAppend => Type::Append,
-        MessageType::MsgAppendResponse => Type::AppendResponse,
-        MessageType::MsgRequestVote => Type::Vote,
-        MessageType::MsgRequestVoteResponse => Type::VoteResponse,
-        MessageType::MsgSnapshot => Type::Snapshot,
-        MessageType::MsgHeartbeat => Type::Heartbeat,
-        MessageType::MsgHeartbeatResponse => Type::HeartbeatResponse,
-        MessageType::MsgTimeoutNow => Type::TimeoutNow,
-        MessageType::MsgReadIndexResp => Type::RejoinResponse,
-        MessageType::MsgRequestPreVote => Type::PreVote,
-        MessageType::MsgRequestPreVoteResponse => Type::PreVoteResponse,
+        MessageType::MsgAppend => PeerMessageType::Append,
+        MessageType::MsgAppendResponse => PeerMessageType::AppendResponse,
+        MessageType::MsgRequestVote => PeerMessageType::Vote,
+        MessageType::MsgRequestVoteResponse => PeerMessageType::VoteResponse,
+        MessageType::MsgSnapshot => PeerMessageType::Snapshot,
+        MessageType::MsgHeartbeat => PeerMessageType::Heartbeat,
+        MessageType::MsgHeartbeatResponse => PeerMessageType::HeartbeatResponse,
+        MessageType::MsgTimeoutNow => PeerMessageType::TimeoutNow,
+        MessageType::MsgReadIndexResp => PeerMessageType::RejoinResponse,
+        MessageType::MsgRequestPreVote => PeerMessageType::PreVote,
+        MessageType::MsgRequestPreVoteResponse => PeerMessageType::PreVoteResponse,
         _ => return None,
     })
 }
 
 pub(super) fn to_raft(
     m: PeerMessage,
-    entries: &[Descriptor],
-    snapshot: Option<&Snapshot>,
+    entries: &[EntryDescriptor],
+    snapshot: Option<&RaftSnapshot>,
 ) -> Message {
     let mut to = Message::default();
     to.set_msg_type(match m.kind {
-        Type::Append => MessageType::MsgAppend,
-        Type::AppendResponse => MessageType::MsgAppendResponse,
-        Type::Vote => MessageType::MsgRequestVote,
-        Type::VoteResponse => MessageType::MsgRequestVoteResponse,
-        Type::Snapshot => MessageType::MsgSnapshot,
-        Type::Heartbeat => MessageType::MsgHeartbeat,
-        Type::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
-        Type::TimeoutNow => MessageType::MsgTimeoutNow,
-        Type::Rejoin => MessageType::MsgReadIndex,
-        Type::RejoinResponse => MessageType::MsgReadIndexResp,
-        Type::PreVote => MessageType::MsgRequestPreVote,
-        Type::PreVoteResponse => MessageType::MsgRequestPreVoteResponse,
+        PeerMessageType::Append => MessageType::MsgAppend,
+        PeerMessageType::AppendResponse => MessageType::MsgAppendResponse,
+        PeerMessageType::Vote => MessageType::MsgRequestVote,
+        PeerMessageType::VoteResponse => MessageType::MsgRequestVoteResponse,
+        PeerMessageType::Snapshot => MessageType::MsgSnapshot,
+        PeerMessageType::Heartbeat => MessageType::MsgHeartbeat,
+        PeerMessageType::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
+        PeerMessageType::TimeoutNow => MessageType::MsgTimeoutNow,
+        PeerMessageType::Rejoin => MessageType::MsgReadIndex,
+        PeerMessageType::RejoinResponse => MessageType::MsgReadIndexResp,
+        PeerMessageType::PreVote => MessageType::MsgRequestPreVote,
+        PeerMessageType::PreVoteResponse => MessageType::MsgRequestPreVoteResponse,
     });
     to.from = m.from;
     to.to = m.to;

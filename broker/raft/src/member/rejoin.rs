@@ -2,28 +2,28 @@
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 
-use super::{Error, HEARTBEAT_TICKS, Member};
-use crate::entry::{EntryLog, Standing, StateFile};
-use crate::gate::Closed;
-use crate::message::{PeerMessage, Snapshot, Type};
+use super::{HEARTBEAT_TICKS, RaftMember, RaftMemberError};
+use crate::entry::{EntryLog, HardStateStore, RecoveryState};
+use crate::gate::GateClosed;
+use crate::message::{PeerMessage, PeerMessageType, RaftSnapshot};
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Lets this member vote and acknowledge from now on.
-    pub(super) fn recover(&mut self) -> Result<(), Error> {
+    pub(super) fn recover(&mut self) -> Result<(), RaftMemberError> {
         let raft = &mut self.raw.raft;
         if raft.vote == 0 && raft.leader_id != 0 {
             // The member may have voted in this term before its volume was emptied. It must not vote for another
             // candidate.
             raft.vote = raft.leader_id;
         }
-        self.raw.mut_store().hard.standing = Standing::Sound;
+        self.raw.mut_store().hard.standing = RecoveryState::Recovered;
         self.placed = true;
         self.save()
     }
 
     /// Raises the number of this session. An earlier session, from before the volume was emptied, has a higher one
     /// because the clock was set back, and members that know it would drop the messages of this session.
-    pub(super) fn outlive(&mut self, session: u64) -> Result<(), Error> {
+    pub(super) fn bump_session(&mut self, session: u64) -> Result<(), RaftMemberError> {
         self.raw.mut_store().hard.session = session.saturating_add(1);
         self.save()
     }
@@ -35,7 +35,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Reports to the leader that this member lost something, and asks for the commit index.
-    pub(super) fn ask_to_rejoin(&mut self) {
+    pub(super) fn request_rejoin(&mut self) {
         let answered = self.placed
             && self
                 .read
@@ -46,7 +46,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             return;
         }
         self.asked_at = self.ticks;
-        let mut m = PeerMessage::new(Type::Rejoin, self.id, self.raw.raft.leader_id);
+        let mut m = PeerMessage::new(PeerMessageType::Rejoin, self.id, self.raw.raft.leader_id);
         m.term = self.raw.raft.term;
         m.index = if self.placed {
             self.log().last_index()
@@ -54,12 +54,12 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             0
         };
         m.context = self.rejoin_context();
-        self.say(m);
+        self.send(m);
     }
 
     /// Answers a follower that lost something: the leader forgets what the follower once acknowledged, and sends the
     /// commit index.
-    pub(super) fn rejoin(&mut self, m: &PeerMessage) -> Result<(), Error> {
+    pub(super) fn rejoin(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
         let from = m.from;
         if self.leading.is_none() || m.term != self.raw.raft.term || m.context.is_empty() {
             return Ok(());
@@ -76,10 +76,10 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         if m.blank && m.index == 0 && base.index == 0 {
             let hard = &self.raw.store().hard;
             if let Some(conf) = hard.conf_at(0).cloned() {
-                let mut place = PeerMessage::new(Type::Snapshot, self.id, from);
+                let mut place = PeerMessage::new(PeerMessageType::Snapshot, self.id, from);
                 place.term = self.raw.raft.term;
-                place.snapshot = Some(Box::new(Snapshot { base, conf }));
-                self.say(place);
+                place.snapshot = Some(Box::new(RaftSnapshot { base, conf }));
+                self.send(place);
             }
         }
         if lost || self.rejoined.get(&from) != Some(&m.session) {
@@ -92,7 +92,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             self.raw.raft.send_append(from);
         }
         if m.blank {
-            return self.answer_blank(m);
+            return self.respond_to_empty_member(m);
         }
         let mut read = Message::default();
         read.set_msg_type(MessageType::MsgReadIndex);
@@ -110,14 +110,14 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     /// Answers a member that has forgotten its votes. The member may not vote until a new entry, whose index it gets
     /// here, is committed without its help. An earlier vote of the member could still count for a candidate of a later
     /// term. But after this commit, that candidate cannot win: a majority has the entry, and the candidate lacks it.
-    fn answer_blank(&mut self, m: &PeerMessage) -> Result<(), Error> {
+    fn respond_to_empty_member(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
         if !self.opened || self.transfer.is_some() {
             return Ok(());
         }
         let index = match self.barriers.get(&m.from) {
             Some(&(session, index)) if session == m.session => index,
             _ => {
-                self.gate.close(Closed::Paused);
+                self.gate.close(GateClosed::Paused);
                 self.propose_frames()?;
                 let index = self.raw.raft.raft_log.last_index() + 1;
                 let mut proposal = Message::default();
@@ -136,16 +136,16 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
                 index
             }
         };
-        let mut answer = PeerMessage::new(Type::RejoinResponse, self.id, m.from);
+        let mut answer = PeerMessage::new(PeerMessageType::RejoinResponse, self.id, m.from);
         answer.term = self.raw.raft.term;
         answer.index = index;
         answer.context = m.context.clone();
-        self.say(answer);
+        self.send(answer);
         Ok(())
     }
 
     /// Gives a member with an empty volume the first configuration of the group.
-    pub(super) fn place(&mut self, m: &PeerMessage) -> Result<(), Error> {
+    pub(super) fn place(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
         let Some(snapshot) = m.snapshot.as_ref() else {
             return Ok(());
         };
@@ -183,7 +183,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         self.save()
     }
 
-    pub(super) fn begin_anew(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
+    pub(super) fn begin_anew(&mut self, snapshot: &RaftSnapshot) -> Result<(), RaftMemberError> {
         self.held.clear();
         for record in &mut self.unpersisted {
             record.1 = 0;
@@ -207,7 +207,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
         store.hard.confs = vec![(snapshot.base.index, snapshot.conf.clone())];
         store.hard.commit = snapshot.base.index;
         if let Some(cut) = cut {
-            self.tell_cut(cut);
+            self.report_truncation(cut);
         }
         self.placed = true;
         self.out.tables.clear();
@@ -217,13 +217,13 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     }
 
     /// Lets this member vote and acknowledge again when it has caught up with what it may have lost.
-    pub(super) fn check_standing(&mut self) -> Result<(), Error> {
+    pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
         if self.sound() || !self.placed {
             return Ok(());
         }
         let raft = &self.raw.raft;
         let log = self.log();
-        let blank = self.standing() == Standing::Blank;
+        let blank = self.standing() == RecoveryState::Empty;
         let read = self.read.is_some_and(|(index, term)| {
             index <= raft.raft_log.committed
                 && index <= log.persisted()

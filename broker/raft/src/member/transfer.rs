@@ -1,8 +1,8 @@
 //! Leadership transfer.
 
-use super::{CLOSE_ENTRIES, Member, Refused};
-use crate::entry::{EntryLog, StateFile};
-use crate::gate::Closed;
+use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
+use crate::entry::{EntryLog, HardStateStore};
+use crate::gate::GateClosed;
 
 /// A transfer must be complete within this many ticks: 500 ms, because the group takes no sends meanwhile.
 const TRANSFER_TICKS: u64 = 25;
@@ -13,23 +13,23 @@ pub(super) const OFFER_TICKS: u64 = 7;
 pub(super) const PREFER_TICKS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transfer {
+pub(super) enum LeaderTransferState {
     /// The gate is closed, and entries are still to be committed.
     Draining { to: u64, until: u64 },
     /// The successor was asked to take over.
     Asked { until: u64 },
 }
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks the other member to
     /// take over. The transfer is given up after 500 ms. [`Output::role`](super::Output::role) reports
     /// that it is complete.
-    pub fn transfer(&mut self, to: u64) -> Result<(), Refused> {
+    pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
-            return Err(Refused::NotLeader);
+            return Err(RaftRequestError::NotLeader);
         }
         if self.transfer.is_some() {
-            return Err(Refused::Busy);
+            return Err(RaftRequestError::Busy);
         }
         let raft = &self.raw.raft;
         let progress = raft
@@ -37,17 +37,17 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             .get(to)
             .filter(|_| raft.prs().conf().voters().contains(to) && to != self.id);
         let Some(progress) = progress else {
-            return Err(Refused::Member(to));
+            return Err(RaftRequestError::Member(to));
         };
         if self.unfit_others.contains(&to) {
-            return Err(Refused::Unfit(to));
+            return Err(RaftRequestError::Unfit(to));
         }
         let lag = raft.raft_log.last_index() - progress.matched;
-        if !self.active(to) || lag > CLOSE_ENTRIES || self.unsure.contains(&to) {
-            return Err(Refused::Lagging { id: to, lag });
+        if !self.active(to) || lag > MAX_LAG_ENTRIES || self.unsure.contains(&to) {
+            return Err(RaftRequestError::Lagging { id: to, lag });
         }
-        self.gate.close(Closed::Paused);
-        self.transfer = Some(Transfer::Draining {
+        self.gate.close(GateClosed::Paused);
+        self.transfer = Some(LeaderTransferState::Draining {
             to,
             until: self.ticks + TRANSFER_TICKS,
         });
@@ -68,7 +68,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 
     /// The member to which a leader offers the leadership by itself: the preferred leader, or any successor if this
     /// member must not lead.
-    pub(super) fn heir(&self) -> Option<u64> {
+    pub(super) fn transferee(&self) -> Option<u64> {
         match self.unfit_at {
             Some(_) => self.successor(),
             None => self.preferred.filter(|&to| to != self.id),

@@ -6,27 +6,27 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 use super::messages::to_raft;
-use super::{ELECTION_TICKS, Error, Member, SEEK_TICKS};
-use crate::entry::{EntryLog, StateFile};
-use crate::message::{PeerMessage, Type};
+use super::{ELECTION_TICKS, LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
+use crate::entry::{EntryLog, HardStateStore};
+use crate::message::{PeerMessage, PeerMessageType};
 
 /// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them can vote in the next
 /// election.
-const UNSURE_TICKS: u64 = 50;
+const UNRECOVERED_TICKS: u64 = 50;
 /// Members that lose the connection to their leader campaign within this many ticks, at random, so that rarely two do at
 /// once.
 const LOST_TICKS: u64 = 5;
 
 /// The votes that this member got in one election.
 #[derive(Debug, Default)]
-pub(super) struct Ballot {
+pub(super) struct VoteTally {
     term: u64,
-    kind: Option<Type>,
+    kind: Option<PeerMessageType>,
     granted: BTreeSet<u64>,
     withheld: Vec<Message>,
 }
 
-impl<L: EntryLog, F: StateFile> Member<L, F> {
+impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Reports that the connection to a member broke. If that member led, this one campaigns soon unless it gets
     /// another message of it.
     pub fn peer_lost(&mut self, id: u64) {
@@ -45,16 +45,20 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
     /// we draw it when role, term or leader change and when a campaign begins.
     ///
     /// The library has one shortest time-out. While no leader is known, most of it counts as elapsed.
-    pub(super) fn redraw(&mut self, fired: bool) {
+    pub(super) fn randomize_election_timeout(&mut self, fired: bool) {
         let raft = &self.raw.raft;
         let now = (raft.term, raft.state, raft.leader_id);
         if fired || now != self.drawn_for {
             self.drawn_for = now;
             let seeks = now.2 == raft::INVALID_ID;
-            let spread = if seeks { SEEK_TICKS } else { ELECTION_TICKS };
+            let spread = if seeks {
+                LEADERLESS_ELECTION_TICKS
+            } else {
+                ELECTION_TICKS
+            };
             self.draw = ELECTION_TICKS + (self.random() % spread as u64) as usize;
             if seeks {
-                self.raw.raft.election_elapsed = ELECTION_TICKS - SEEK_TICKS;
+                self.raw.raft.election_elapsed = ELECTION_TICKS - LEADERLESS_ELECTION_TICKS;
             }
         }
         self.raw.raft.set_randomized_election_timeout(self.draw);
@@ -62,11 +66,11 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 
     /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise it counts when all
     /// voters have granted theirs.
-    pub(super) fn count(&mut self, m: PeerMessage) -> Result<(), Error> {
+    pub(super) fn count_vote(&mut self, m: PeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw.raft;
         // A pre-vote is for the next term.
         let current = match m.kind {
-            Type::PreVoteResponse => {
+            PeerMessageType::PreVoteResponse => {
                 raft.state == StateRole::PreCandidate && m.term == raft.term + 1
             }
             _ => {
@@ -80,10 +84,10 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             return Ok(());
         }
         if (self.ballot.term, self.ballot.kind) != (m.term, Some(m.kind)) {
-            self.ballot = Ballot {
+            self.ballot = VoteTally {
                 term: m.term,
                 kind: Some(m.kind),
-                ..Ballot::default()
+                ..VoteTally::default()
             };
         }
         let counts = self.sound() && !m.unsure;
@@ -97,7 +101,7 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
             .all(|id| id == self.id || self.ballot.granted.contains(&id));
         let (kind, term) = (m.kind, m.term);
         let m = to_raft(m, &[], None);
-        if all && kind == Type::VoteResponse {
+        if all && kind == PeerMessageType::VoteResponse {
             self.all_voted = Some(term);
         }
         if counts || all {
@@ -117,12 +121,12 @@ impl<L: EntryLog, F: StateFile> Member<L, F> {
 
     /// Lets the leader step down if too few voters may acknowledge. It could commit nothing, and none of them could
     /// recover under it. All can vote in a new election, and its winner has the longest log.
-    pub(super) fn step_down_among_unsure(&mut self) -> Result<(), Error> {
+    pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
         let sure = voters.iter().filter(|id| !self.unsure.contains(id)).count();
         if self.leading.is_none() || sure >= raft::majority(voters.len()) {
             self.sure_at = self.ticks;
-        } else if self.ticks >= self.sure_at + UNSURE_TICKS {
+        } else if self.ticks >= self.sure_at + UNRECOVERED_TICKS {
             self.sure_at = self.ticks;
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);

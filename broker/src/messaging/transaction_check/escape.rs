@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use protocol::message::{property, remove_property};
 
-use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheck};
-use crate::delivery::{OtherMasters, Outgoing};
+use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
+use crate::delivery::{EscapeBridge, EscapeMessage};
 use crate::half_messages::HalfOffset;
 use crate::messaging::transactions::HalfMessage;
 use crate::topic::TRANS_HALF_TOPIC;
 
 /// Interval in which half messages that no other master has taken are sent again.
-const TRY_AGAIN_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Properties that refer to places in the log of this group.
-const PROPERTIES_OF_THE_PLACE: &[&str] = &[
+const POSITION_PROPERTIES: &[&str] = &[
     property::REAL_TOPIC,
     property::REAL_QID,
     property::TRAN_PREPARED_QUEUE_OFFSET,
@@ -24,12 +24,12 @@ const PROPERTIES_OF_THE_PLACE: &[&str] = &[
 
 /// The message as its producer sent it, and how often the producer was asked. An upstream master
 /// continues this count; ours begins again.
-fn outgoing<'a>(half: &HalfMessage<'a>) -> Outgoing<'a> {
+fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
     let mut properties = half.record.properties.to_vec();
-    for name in PROPERTIES_OF_THE_PLACE {
+    for name in POSITION_PROPERTIES {
         remove_property(&mut properties, name);
     }
-    Outgoing {
+    EscapeMessage {
         topic: half.topic,
         queue_id: half.queue_id,
         half: true,
@@ -38,13 +38,13 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> Outgoing<'a> {
     }
 }
 
-impl TransactionCheck {
+impl TransactionCheckService {
     /// Sends open half messages until the thread is stopped.
-    pub(super) fn escape(&self, others: &dyn OtherMasters) {
+    pub(super) fn escape(&self, others: &dyn EscapeBridge) {
         let table = &self.state.half_messages;
         let mut failing = false;
         while !self.is_stopped() {
-            if !table.is_known() && !self.read_queues() {
+            if !table.is_loaded() && !self.read_queues() {
                 std::thread::park_timeout(RETRY_AFTER);
                 continue;
             }
@@ -58,12 +58,12 @@ impl TransactionCheck {
                 }
                 Err(_) => {}
             }
-            table.wait_forgotten(self.worker.stopped(), TRY_AGAIN_EVERY);
+            table.wait_invalidated(self.worker.stopped(), RETRY_INTERVAL);
         }
     }
 
     /// Sends every open half message once. Returns the first reason why one of them was not taken.
-    fn send_open(&self, others: &dyn OtherMasters) -> Result<(), String> {
+    fn send_open(&self, others: &dyn EscapeBridge) -> Result<(), String> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let (mut from, mut result) = (0, Ok(()));
@@ -121,7 +121,7 @@ impl TransactionCheck {
 
 #[cfg(test)]
 mod tests {
-    use protocol::message::{Record, find_property};
+    use protocol::message::{MessageRecord, find_property};
 
     use super::*;
     use crate::messaging::transactions::prepare;
@@ -135,7 +135,7 @@ mod tests {
         properties.extend_from_slice(moved);
         let host = "10.0.0.1:10911".parse().unwrap();
         let mut bytes = Vec::new();
-        Record {
+        MessageRecord {
             queue_id: 0,
             flag: 7,
             queue_offset: 9,

@@ -3,13 +3,13 @@
 use super::*;
 
 /// Open files. If there are too many, the less recently used half is closed.
-pub(super) struct Descriptors {
+pub(super) struct OpenFileCache {
     pub(super) limit: usize,
     pub(super) open: HashMap<(u64, u64), (Arc<File>, u64)>,
     pub(super) clock: u64,
 }
 
-impl Descriptors {
+impl OpenFileCache {
     pub(super) fn get(&mut self, key: (u64, u64)) -> Option<Arc<File>> {
         self.clock += 1;
         let clock = self.clock;
@@ -33,7 +33,7 @@ impl Descriptors {
 }
 
 #[derive(Default)]
-pub(super) struct FileWork {
+pub(super) struct QueueFlushState {
     /// Any file may contain data that an earlier process wrote and did not sync.
     pub(super) everything_unsynced: bool,
     pub(super) unsynced: HashSet<(u64, u64, PathBuf)>,
@@ -42,7 +42,7 @@ pub(super) struct FileWork {
     pub(super) scratch: Vec<u8>,
 }
 
-impl ConsumeQueues {
+impl ConsumeQueueStore {
     pub(super) fn file(
         &self,
         queue: &ConsumeQueue,
@@ -99,7 +99,7 @@ impl ConsumeQueues {
 
     /// Writes units to their files, and removes written units from memory when their records have left the ring. Called
     /// by the background thread.
-    pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), Error> {
+    pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
         let mut work = self.files.lock();
         let dirty = std::mem::take(&mut *self.dirty.lock());
         let mut dirty = dirty.into_iter();
@@ -110,7 +110,7 @@ impl ConsumeQueues {
                 if !queue.dirty.swap(true, Ordering::AcqRel) {
                     self.dirty.lock().push(queue.clone());
                 }
-                failed = Some(Error::io("write", &queue.dir, e));
+                failed = Some(StoreError::io("write", &queue.dir, e));
                 break;
             }
             work.warm.push(queue);
@@ -139,7 +139,11 @@ impl ConsumeQueues {
         failed.map_or(Ok(()), Err)
     }
 
-    pub(super) fn write_queue(&self, work: &mut FileWork, queue: &ConsumeQueue) -> io::Result<()> {
+    pub(super) fn write_queue(
+        &self,
+        work: &mut QueueFlushState,
+        queue: &ConsumeQueue,
+    ) -> io::Result<()> {
         if queue.is_deleted() {
             return Ok(());
         }
@@ -197,27 +201,27 @@ impl ConsumeQueues {
     }
 
     /// Makes the next sync include files that an earlier process wrote.
-    pub(crate) fn distrust_files(&self) {
+    pub(crate) fn mark_all_unsynced(&self) {
         self.files.lock().everything_unsynced = true;
     }
 
     /// Makes everything written so far durable.
-    pub(crate) fn sync(&self) -> Result<(), Error> {
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
         let (mut unsynced, everything) = {
             let mut work = self.files.lock();
             let everything = std::mem::take(&mut work.everything_unsynced);
             (std::mem::take(&mut work.unsynced), everything)
         };
-        let at_once = if unsynced.len() < SYNCFS_FROM && !everything {
+        let at_once = if unsynced.len() < SYNCFS_THRESHOLD && !everything {
             None
         } else {
             match File::open(&self.root) {
-                Ok(folder) => self.disk.sync_everything(&folder),
+                Ok(folder) => self.disk.sync_file_system(&folder),
                 Err(e) => Some(Err(e)),
             }
         };
         let result = match at_once {
-            Some(done) => done.map_err(|e| Error::io("sync", &self.root, e)),
+            Some(done) => done.map_err(|e| StoreError::io("sync", &self.root, e)),
             None => self.sync_each(&mut unsynced, everything),
         };
         if result.is_err() {
@@ -232,7 +236,7 @@ impl ConsumeQueues {
         &self,
         unsynced: &mut HashSet<(u64, u64, PathBuf)>,
         everything: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), StoreError> {
         if everything {
             for queue in self.load_all()? {
                 let files = queue.inner.lock().files.clone();
@@ -249,13 +253,18 @@ impl ConsumeQueues {
                 Ok(file) => self
                     .disk
                     .sync_data(&file)
-                    .map_err(|e| Error::io("sync", path, e)),
+                    .map_err(|e| StoreError::io("sync", path, e)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-                Err(e) => Err(Error::io("sync", path, e)),
+                Err(e) => Err(StoreError::io("sync", path, e)),
             })
     }
 
-    pub(super) fn zero_units(&self, queue: &ConsumeQueue, from: i64, to: i64) -> Result<(), Error> {
+    pub(super) fn zero_units(
+        &self,
+        queue: &ConsumeQueue,
+        from: i64,
+        to: i64,
+    ) -> Result<(), StoreError> {
         let mut at = from as u64 * UNIT as u64;
         let end = to as u64 * UNIT as u64;
         while at < end {
@@ -263,9 +272,9 @@ impl ConsumeQueues {
             let n = (end.min(base + self.file_size) - at) as usize;
             match self.file(queue, base, false) {
                 Ok(file) => write_all_at(&*self.disk, &file, &vec![0; n], at - base)
-                    .map_err(|e| Error::io("cut", &queue.dir, e))?,
+                    .map_err(|e| StoreError::io("cut", &queue.dir, e))?,
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(Error::io("open", &queue.dir, e)),
+                Err(e) => return Err(StoreError::io("open", &queue.dir, e)),
             }
             at += n as u64;
         }
@@ -273,7 +282,11 @@ impl ConsumeQueues {
     }
 
     /// Removes the units from `offset` on, in memory and in files.
-    pub(super) fn truncate_queue(&self, queue: &ConsumeQueue, offset: i64) -> Result<(), Error> {
+    pub(super) fn truncate_queue(
+        &self,
+        queue: &ConsumeQueue,
+        offset: i64,
+    ) -> Result<(), StoreError> {
         let _work = self.files.lock();
         let (from, to) = {
             let mut inner = queue.inner.lock();
@@ -306,7 +319,7 @@ impl ConsumeQueues {
 
     /// Cuts every queue at the first unit that points to `position` or beyond. Returns the start of the last record
     /// that is still in a queue.
-    pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, Error> {
+    pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
         let log_end = self.log_end.load(Ordering::Acquire).min(position);
         let mut last_phy = None;
         for queue in self.load_all()? {
@@ -316,9 +329,9 @@ impl ConsumeQueues {
                     .record_from(&queue, i)
                     .is_none_or(|(_, u)| u.end() <= position))
             })
-            .map_err(|e| Error::io("read", &queue.dir, e))?;
+            .map_err(|e| StoreError::io("read", &queue.dir, e))?;
             self.truncate_queue(&queue, end)?;
-            self.follow(&queue);
+            self.sync_next_offset(&queue);
             if end > first {
                 let unit = self.unit(&queue, end - 1).filter(|u| !u.is_filler());
                 last_phy = last_phy.max(unit.map(|u| u.phy_offset as u64));
@@ -330,7 +343,7 @@ impl ConsumeQueues {
 
     /// Raises the minimum offsets after log files were deleted, and deletes queue files that are entirely below them.
     /// The last file of a queue always stays.
-    pub(crate) fn expire(&self, log_min: u64) -> Result<(), Error> {
+    pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
             self.correct_min(&queue, log_min)?;
             let _work = self.files.lock();
@@ -345,7 +358,7 @@ impl ConsumeQueues {
                 };
                 let path = queue.dir.join(file_name(base));
                 self.descriptors.lock().open.remove(&(queue.id, base));
-                fs::remove_file(&path).map_err(|e| Error::io("remove", path, e))?;
+                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
         Ok(())

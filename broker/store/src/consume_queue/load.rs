@@ -2,25 +2,25 @@
 
 use super::*;
 
-impl ConsumeQueues {
+impl ConsumeQueueStore {
     pub(super) fn load(
         &self,
-        slot: &RwLock<Slot>,
+        slot: &RwLock<QueueSlot>,
         topic: &str,
         queue_id: i32,
-    ) -> Result<Arc<ConsumeQueue>, Error> {
-        if let Slot::Loaded(queue) = &*slot.read() {
+    ) -> Result<Arc<ConsumeQueue>, StoreError> {
+        if let QueueSlot::Loaded(queue) = &*slot.read() {
             return Ok(queue.clone());
         }
         let mut slot = slot.write();
-        if let Slot::Loaded(queue) = &*slot {
+        if let QueueSlot::Loaded(queue) = &*slot {
             return Ok(queue.clone());
         }
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
         let expected = self.expected.lock().remove(&(topic.to_owned(), queue_id));
-        if self.lost_its_begin(&queue, expected.as_ref()) {
-            self.rebuild_begin(&queue)?;
+        if self.is_head_missing(&queue, expected.as_ref()) {
+            self.rebuild_head(&queue)?;
         }
         if expected.is_some_and(|expected| queue.max_offset() < expected.max) {
             self.rebuild(&queue)?;
@@ -28,14 +28,14 @@ impl ConsumeQueues {
         if let Some(listener) = self.on_load.get() {
             listener(&queue);
         }
-        *slot = Slot::Loaded(queue.clone());
+        *slot = QueueSlot::Loaded(queue.clone());
         Ok(queue)
     }
 
     /// Finds the queue's last valid unit: it is in a file, within the log, and the record it points to belongs to this
     /// queue and offset.
-    pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), Error> {
-        let io = |e| Error::io("read", &queue.dir, e);
+    pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
+        let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
         inner.files = numbered_files(&queue.dir).map_err(io)?;
         inner.files.retain(|base| base % self.file_size == 0);
@@ -113,7 +113,7 @@ impl ConsumeQueues {
             for base in std::mem::take(&mut inner.files) {
                 self.descriptors.lock().open.remove(&(queue.id, base));
                 let path = queue.dir.join(file_name(base));
-                fs::remove_file(&path).map_err(|e| Error::io("remove", path, e))?;
+                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
         inner.tail_start = end;
@@ -122,14 +122,14 @@ impl ConsumeQueues {
         queue.max.store(end, Ordering::Release);
         let files = inner.files.clone();
         drop(inner);
-        self.clear_behind(queue, end, &files)
-            .map_err(|e| Error::io("cut", &queue.dir, e))?;
+        self.zero_after_end(queue, end, &files)
+            .map_err(|e| StoreError::io("cut", &queue.dir, e))?;
         self.correct_min(queue, self.log.min())
     }
 
     /// Writes zeros behind the end. A power cut can lose a page and keep later ones. Those old units would become
     /// visible again when the gap is filled, and could no longer be checked once retention has deleted their records.
-    pub(super) fn clear_behind(
+    pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
         end: i64,
@@ -154,7 +154,7 @@ impl ConsumeQueues {
     }
 
     /// Rebuilds the end of a damaged queue from the log, starting after its last valid unit.
-    pub(super) fn rebuild(&self, queue: &Arc<ConsumeQueue>) -> Result<(), Error> {
+    pub(super) fn rebuild(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
         let from = self
             .unit(queue, queue.max_offset() - 1)
             .map_or(0, CqUnit::end)
@@ -165,7 +165,7 @@ impl ConsumeQueues {
             &self.log,
             from,
             log_end,
-            |position, record: &Record<'_>, _| {
+            |position, record: &StoredRecord<'_>, _| {
                 let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                     return Ok(());
                 };
@@ -177,9 +177,9 @@ impl ConsumeQueues {
                 self.push(queue, offset, unit)
             },
         )?;
-        self.follow(queue);
+        self.sync_next_offset(queue);
         // Our own offsets already say that these units are on disk, and retention relies on that.
-        let io = |e| Error::io("write", &queue.dir, e);
+        let io = |e| StoreError::io("write", &queue.dir, e);
         self.write_queue(&mut self.files.lock(), queue)
             .map_err(io)?;
         let files = queue.inner.lock().files.clone();
@@ -195,7 +195,11 @@ impl ConsumeQueues {
     /// Retention never deletes the file that contains the minimum offset. So if the first unit points to a record after
     /// the start of the log, an earlier file is missing. The exception is a queue whose earlier records ended exactly
     /// at the file border; then `expected` has the same first offset.
-    pub(super) fn lost_its_begin(&self, queue: &ConsumeQueue, expected: Option<&Extent>) -> bool {
+    pub(super) fn is_head_missing(
+        &self,
+        queue: &ConsumeQueue,
+        expected: Option<&QueueOffsetRange>,
+    ) -> bool {
         let first = {
             let inner = queue.inner.lock();
             inner.files.first().map(|base| (base / UNIT as u64) as i64)
@@ -210,7 +214,7 @@ impl ConsumeQueues {
     }
 
     /// Rebuilds the units before the queue's first file from the log, if their records still exist.
-    pub(super) fn rebuild_begin(&self, queue: &ConsumeQueue) -> Result<(), Error> {
+    pub(super) fn rebuild_head(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let first = queue
             .inner
             .lock()
@@ -241,7 +245,7 @@ impl ConsumeQueues {
             return Ok(());
         }
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first, "the first files of a consume queue are missing: they are rebuilt");
-        let io = |e| Error::io("write", &queue.dir, e);
+        let io = |e| StoreError::io("write", &queue.dir, e);
         let work = self.files.lock();
         // Write the last file first. After a crash, the next start then still detects that files are missing.
         let mut to = first;
@@ -266,12 +270,12 @@ impl ConsumeQueues {
         self.correct_min(queue, self.log.min())
     }
 
-    pub(crate) fn expect(&self, expected: Queues) {
+    pub(crate) fn set_expected(&self, expected: QueueOffsetRanges) {
         *self.expected.lock() = expected;
     }
 
     /// Whether some queues have not been compared with their expected content yet.
-    pub(crate) fn expects(&self) -> bool {
+    pub(crate) fn has_unverified_queues(&self) -> bool {
         !self.expected.lock().is_empty()
     }
 
@@ -280,7 +284,7 @@ impl ConsumeQueues {
         let mut ends = HashMap::new();
         for queues in self.topics.read().values() {
             for slot in queues.values() {
-                if let Slot::Loaded(queue) = &*slot.read() {
+                if let QueueSlot::Loaded(queue) = &*slot.read() {
                     ends.insert(queue.id, queue.max_offset());
                 }
             }
@@ -291,16 +295,16 @@ impl ConsumeQueues {
     /// The content of every queue that is certain after a sync, for the table of queues. For loaded queues it is
     /// limited to `ends`, which the caller read before our own offsets. Later units lie behind those offsets, and
     /// losing them is not damage.
-    pub(crate) fn reached(&self, ends: &HashMap<u64, i64>) -> Queues {
+    pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> QueueOffsetRanges {
         let mut reached = self.expected.lock().clone();
         for (topic, queues) in self.topics.read().iter() {
             for (queue_id, slot) in queues {
-                if let Slot::Loaded(queue) = &*slot.read() {
+                if let QueueSlot::Loaded(queue) = &*slot.read() {
                     // Use `written` and not `max`, because units that arrived since then are not synced.
                     let inner = queue.inner.lock();
                     let end = ends.get(&queue.id).map_or(0, |end| inner.written.min(*end));
                     if let Some(base) = inner.files.first().filter(|_| end > 0) {
-                        let extent = Extent {
+                        let extent = QueueOffsetRange {
                             first: (base / UNIT as u64) as i64,
                             max: end,
                         };
@@ -325,7 +329,8 @@ impl ConsumeQueues {
         if is_light_queue(&queue.topic) {
             let mut bytes = vec![0; unit.size as usize];
             let n = self.log.read(position, &mut bytes)?;
-            let record = Record::parse(&bytes[..n], false).filter(|r| r.phy_offset == position);
+            let record =
+                StoredRecord::parse(&bytes[..n], false).filter(|r| r.phy_offset == position);
             let found = record.and_then(|record| record.offset_in(&queue.topic, queue.queue_id));
             return Ok(found == Some(offset));
         }
@@ -333,7 +338,7 @@ impl ConsumeQueues {
         let n = self.log.read(unit.phy_offset as u64, &mut head)?;
         Ok(n == head.len()
             && record::peek(&head)
-                == (Peek::Record {
+                == (PeekedRecord::Record {
                     size: unit.size as usize,
                 })
             && record::i32_at(&head, 12) == Some(queue.queue_id)

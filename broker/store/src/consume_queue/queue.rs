@@ -20,11 +20,11 @@ pub struct ConsumeQueue {
     pub(super) deleted: AtomicBool,
     /// [`REFUSED`] and [`WATCHED`].
     pub(super) marks: AtomicU8,
-    pub(super) inner: Mutex<Inner>,
+    pub(super) inner: Mutex<ConsumeQueueInner>,
 }
 
 #[derive(Default)]
-pub(super) struct Inner {
+pub(super) struct ConsumeQueueInner {
     /// Units `tail_start..max`.
     pub(super) tail: VecDeque<CqUnit>,
     pub(super) tail_start: i64,

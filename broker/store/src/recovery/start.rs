@@ -1,10 +1,10 @@
 //! Decides where recovery starts to read the log for the queues and for the index.
 
-use crate::checkpoint::Offsets;
+use crate::checkpoint::RecoveryOffsets;
 
 /// What is known before the log is read.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct RecoveryInputs {
     /// Start of the log.
     pub(super) min: u64,
     /// End of the last log file that has content.
@@ -12,7 +12,7 @@ pub(super) struct Known {
     /// The last process closed the store.
     pub(super) clean: bool,
     /// Our own offsets, if the last record that they name exists.
-    pub(super) own: Option<Offsets>,
+    pub(super) own: Option<RecoveryOffsets>,
     /// Everything that `own` names was written since the machine started, or by a clean stop.
     pub(super) own_is_whole: bool,
     /// If the newest records are lost, but not the synced ones: the end of the synced ones.
@@ -23,7 +23,7 @@ pub(super) struct Known {
 
 /// Where to start reading for the queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum RecoveryStart {
     At(u64),
     /// At the newest record that a queue names.
     NewestInQueues,
@@ -31,9 +31,9 @@ pub(super) enum Start {
     ByCheckpoint,
 }
 
-impl Known {
+impl RecoveryInputs {
     /// Our own offsets, if nothing that they name can be missing.
-    pub(super) fn whole(&self) -> Option<&Offsets> {
+    pub(super) fn complete_offsets(&self) -> Option<&RecoveryOffsets> {
         self.own.as_ref().filter(|_| self.own_is_whole)
     }
 
@@ -44,17 +44,17 @@ impl Known {
             .is_some_and(|own| self.queues < own.queues)
     }
 
-    pub(super) fn for_queues(&self) -> Start {
-        match (&self.own, self.whole()) {
+    pub(super) fn for_queues(&self) -> RecoveryStart {
+        match (&self.own, self.complete_offsets()) {
             _ if self.lacks_queues() || (self.own.is_none() && self.queues == 0) => {
-                Start::At(self.min)
+                RecoveryStart::At(self.min)
             }
-            (_, Some(own)) => Start::At(own.dispatched),
-            (Some(own), None) => Start::At(own.synced),
+            (_, Some(own)) => RecoveryStart::At(own.dispatched),
+            (Some(own), None) => RecoveryStart::At(own.synced),
             (None, None) => match self.lost_behind {
-                Some(synced) => Start::At(synced),
-                None if self.clean => Start::NewestInQueues,
-                None => Start::ByCheckpoint,
+                Some(synced) => RecoveryStart::At(synced),
+                None if self.clean => RecoveryStart::NewestInQueues,
+                None => RecoveryStart::ByCheckpoint,
             },
         }
     }
@@ -65,7 +65,7 @@ impl Known {
             // No record below `dispatched` had a key.
             (None, Some(own)) if own.index_last_phy == u64::MAX => own.dispatched,
             (None, _) => self.min,
-            (Some(last), _) => match self.whole() {
+            (Some(last), _) => match self.complete_offsets() {
                 Some(own) if own.index_last_phy != u64::MAX && last >= own.index_last_phy => {
                     own.dispatched.max(last)
                 }
@@ -77,7 +77,7 @@ impl Known {
 
     /// Moves a start into the log. If log files were removed, reading starts at the beginning, where a record is certain
     /// to start.
-    pub(super) fn inside(&self, start: u64) -> u64 {
+    pub(super) fn clamp_to_log(&self, start: u64) -> u64 {
         match start > self.last_end {
             true => self.min,
             false => start.max(self.min),
@@ -90,25 +90,25 @@ mod tests {
     use super::*;
 
     /// A log of 100 to 1000 whose queues were synced up to 700 and written up to 900.
-    fn known() -> Known {
-        Known {
+    fn known() -> RecoveryInputs {
+        RecoveryInputs {
             min: 100,
             last_end: 1000,
-            own: Some(Offsets {
+            own: Some(RecoveryOffsets {
                 dispatched: 900,
                 synced: 700,
                 queues: 4,
                 index_last_phy: 850,
-                ..Offsets::default()
+                ..RecoveryOffsets::default()
             }),
             own_is_whole: true,
             queues: 4,
-            ..Known::default()
+            ..RecoveryInputs::default()
         }
     }
 
-    fn without_own() -> Known {
-        Known {
+    fn without_own() -> RecoveryInputs {
+        RecoveryInputs {
             own: None,
             ..known()
         }
@@ -117,51 +117,51 @@ mod tests {
     #[test]
     fn queues_are_read_on_from_what_is_certain() {
         for (case, known, start) in [
-            ("killed or stopped", known(), Start::At(900)),
+            ("killed or stopped", known(), RecoveryStart::At(900)),
             (
                 "power cut",
-                Known {
+                RecoveryInputs {
                     own_is_whole: false,
                     ..known()
                 },
-                Start::At(700),
+                RecoveryStart::At(700),
             ),
             (
                 "a queue is missing",
-                Known {
+                RecoveryInputs {
                     queues: 3,
                     ..known()
                 },
-                Start::At(100),
+                RecoveryStart::At(100),
             ),
             (
                 "no queue, nothing known",
-                Known {
+                RecoveryInputs {
                     queues: 0,
                     ..without_own()
                 },
-                Start::At(100),
+                RecoveryStart::At(100),
             ),
             (
                 "the newest records are lost",
-                Known {
+                RecoveryInputs {
                     lost_behind: Some(700),
                     ..without_own()
                 },
-                Start::At(700),
+                RecoveryStart::At(700),
             ),
             (
                 "Apache's broker stopped",
-                Known {
+                RecoveryInputs {
                     clean: true,
                     ..without_own()
                 },
-                Start::NewestInQueues,
+                RecoveryStart::NewestInQueues,
             ),
             (
                 "Apache's broker was killed",
                 without_own(),
-                Start::ByCheckpoint,
+                RecoveryStart::ByCheckpoint,
             ),
         ] {
             assert_eq!(known.for_queues(), start, "{case}");
@@ -173,12 +173,12 @@ mod tests {
         let no_keys = |own_is_whole| {
             let mut known = known();
             known.own.as_mut().unwrap().index_last_phy = u64::MAX;
-            Known {
+            RecoveryInputs {
                 own_is_whole,
                 ..known
             }
         };
-        let after_power_cut = Known {
+        let after_power_cut = RecoveryInputs {
             own_is_whole: false,
             ..known()
         };
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_start_behind_the_log_is_its_beginning() {
-        assert_eq!(known().inside(1001), 100);
-        assert_eq!(known().inside(1000), 1000);
-        assert_eq!(known().inside(50), 100);
+        assert_eq!(known().clamp_to_log(1001), 100);
+        assert_eq!(known().clamp_to_log(1000), 1000);
+        assert_eq!(known().clamp_to_log(50), 100);
     }
 }

@@ -4,28 +4,28 @@ use super::*;
 
 /// In a Raft log, this part of the ring is reserved for entries without messages, so that the group can work even if
 /// the disk is full.
-const KEPT_FOR_ENTRIES: u64 = 128 << 10;
+const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
-const KEPT_FRAME_BYTES: usize = 1 << 20;
+const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
 
-impl Store {
+impl MessageStore {
     /// Appends records to the ring and assigns their positions, queue offsets and store timestamp. Either all records
-    /// are appended or none. Nothing is written to disk; call [`Store::drive`] afterwards.
+    /// are appended or none. Nothing is written to disk; call [`MessageStore::drive`] afterwards.
     ///
     /// In a Raft log, all records together form one entry, and only the leader may append.
-    pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<Appended, PutError> {
+    pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
         self.append_with(AppendPriority::Producer, messages)
     }
 
-    /// Like [`Store::append`], but `priority` decides whether a full disk refuses the records.
+    /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the records.
     pub fn append_with(
         &self,
         priority: AppendPriority,
         messages: &[PutMessage<'_>],
-    ) -> Result<Appended, PutError> {
+    ) -> Result<AppendResult, PutError> {
         let mut encoded = SmallVec::<[_; 1]>::new();
         let result = self
-            .admits(priority, || {
+            .check_writable(priority, || {
                 messages
                     .iter()
                     .map(|m| m.body.len() + m.properties.len())
@@ -58,10 +58,10 @@ impl Store {
         &self,
         messages: &[PutMessage<'a>],
         body_limit: usize,
-        encoded: &mut SmallVec<[Encoded<'a>; 1]>,
+        encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
     ) -> Result<(), PutError> {
         let limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
-        let mut named = crate::light::Named::new();
+        let mut named = crate::lmq::LmqRecordCounts::new();
         encoded.reserve(messages.len());
         for message in messages {
             let topic = message.queue.topic();
@@ -77,7 +77,7 @@ impl Store {
                     limit: body_limit,
                 });
             }
-            let fields = Fields {
+            let fields = RecordFields {
                 topic,
                 queue_id: message.queue.queue_id(),
                 flag: message.flag,
@@ -90,7 +90,7 @@ impl Store {
                 body: message.body,
                 properties: message.properties,
             };
-            let mut record = Encoded::new(&fields);
+            let mut record = EncodedRecord::new(&fields);
             let limit = limit.min((self.log.size() - END_FILE_MIN_BLANK) as usize);
             if record.size > limit {
                 return Err(PutError::MessageTooLarge {
@@ -99,7 +99,7 @@ impl Store {
                 });
             }
             if self.config.light_queues && record.in_queue {
-                record.light = LightQueues::named(
+                record.light = LmqDispatch::from_properties(
                     &self.queues,
                     self.config.max_light_queues,
                     topic,
@@ -113,8 +113,8 @@ impl Store {
     }
 
     /// Flow control: checks whether `total` more bytes can be appended.
-    pub(super) fn room(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        self.log_room(appended, total)?;
+    pub(super) fn check_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
+        self.check_log_capacity(appended, total)?;
         let undispatched =
             self.queues.unwritten() + self.index.as_ref().map_or(0, IndexService::pending);
         if undispatched > MAX_UNDISPATCHED {
@@ -126,13 +126,13 @@ impl Store {
     }
 
     /// Checks only the limits of the log itself. For data that can be sent again later.
-    pub(super) fn log_room(&self, appended: u64, total: u64) -> Result<(), PutError> {
+    pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         let kept = if self.frames.is_some() {
-            KEPT_FOR_ENTRIES
+            RAFT_ENTRY_RESERVE
         } else {
             0
         };
-        self.ring_room(appended, total + kept)?;
+        self.check_ring_capacity(appended, total + kept)?;
         let written = self.written.load(Ordering::Acquire);
         let unflushed = written.saturating_sub(self.flushed.load(Ordering::Relaxed));
         if unflushed > self.config.max_unflushed_bytes {
@@ -141,7 +141,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn ring_room(&self, appended: u64, total: u64) -> Result<(), PutError> {
+    pub(super) fn check_ring_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         if appended + total - self.written.load(Ordering::Acquire) > self.ring.capacity() {
             return Err(PutError::Busy("too many bytes wait to be written"));
         }
@@ -152,9 +152,9 @@ impl Store {
     pub(crate) fn append_encoded(
         &self,
         messages: &[PutMessage<'_>],
-        encoded: &mut [Encoded<'_>],
+        encoded: &mut [EncodedRecord<'_>],
         admit: impl FnOnce() -> Result<(), PutError>,
-    ) -> Result<Appended, PutError> {
+    ) -> Result<AppendResult, PutError> {
         let prefix_len = match self.frames {
             Some(_) => FRAME_HEADER,
             None => 0,
@@ -202,9 +202,9 @@ impl Store {
             self.scan_from.store(u64::MAX, Ordering::Release);
         }
         // A blank record may be added before the records. It is at most as long as the largest of them.
-        self.room(state.tail.position, total + largest + END_FILE_MIN_BLANK)?;
+        self.check_capacity(state.tail.position, total + largest + END_FILE_MIN_BLANK)?;
         if let (Some(frames), Some(term)) = (&self.frames, state.gate) {
-            self.stamp_frame(frames, state, term, Frame::RECORDS, total)?;
+            self.run_frame_append_hook(frames, state, term, RaftFrame::RECORDS, total)?;
         }
         // Timestamps should not decrease, because searches by time rely on it. But if the clock was far ahead and is
         // corrected, use the new time, or delayed messages would be delivered much too late.
@@ -253,7 +253,7 @@ impl Store {
                     key_hashes.extend(words.map(|k| record::index_hash(prefix, k)));
                 }
             }
-            state.pending.push(Arrival {
+            state.pending.push(MessageArrival {
                 queue: message.queue.clone(),
                 queue_offset,
                 phy_offset,
@@ -267,7 +267,7 @@ impl Store {
                 key_hashes,
             });
             if let Some(light) = &record.light {
-                note_light_queues(state, light);
+                assign_lmq_offsets(state, light);
             }
             records.push(AppendedRecord {
                 phy_offset,
@@ -277,20 +277,20 @@ impl Store {
             first.get_or_insert((phy_offset, queue_offset));
         }
         if let (Some(frames), Some(term)) = (&self.frames, state.gate) {
-            self.push_frame(frames, state, term, Frame::RECORDS, &body);
+            self.push_frame(frames, state, term, RaftFrame::RECORDS, &body);
         }
         if marks & WATCHED != 0 {
-            self.note_replaced(messages);
+            self.mark_replaced(messages);
         }
         body.clear();
-        body.shrink_to(KEPT_FRAME_BYTES);
+        body.shrink_to(MAX_RETAINED_FRAME_BYTES);
         state.frame = body;
         let end = state.tail.position;
         self.appended.store(end, Ordering::Release);
         self.debug_check();
         drop(guard);
         let (phy_offset, queue_offset) = first.unwrap_or((end, 0));
-        Ok(Appended {
+        Ok(AppendResult {
             phy_offset,
             queue_offset,
             store_timestamp,
@@ -318,13 +318,13 @@ impl Store {
     /// the first position may be the start of any segment. Returns the new end of the log. From now on, queues and
     /// index are filled by reading the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.admits(AppendPriority::Essential, || bytes.len())?;
+        self.check_writable(AppendPriority::Essential, || bytes.len())?;
         let mut state = self.append.lock();
         let end = state.tail.position;
         if position != end {
             return Err(PutError::WrongPosition { position, end });
         }
-        self.room(end, bytes.len() as u64)?;
+        self.check_capacity(end, bytes.len() as u64)?;
         if self.scan_from.load(Ordering::Acquire) == u64::MAX {
             if self.confirm_offset() < end {
                 return Err(PutError::Busy(
@@ -344,12 +344,12 @@ impl Store {
 
 /// Gives the last record its offsets in its light queues.
 #[cold]
-fn note_light_queues(state: &mut AppendState, light: &LightQueues) {
+fn assign_lmq_offsets(state: &mut AppendState, light: &LmqDispatch) {
     let Some(own) = state.pending.last().cloned() else {
         return;
     };
     for light in &light.queues {
-        state.pending.push(Arrival {
+        state.pending.push(MessageArrival {
             queue: Arc::clone(&light.queue),
             queue_offset: light.queue.take_offset(),
             key_hashes: SmallVec::new(),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-impl Store {
+impl MessageStore {
     /// Syncs the log when enough bytes are waiting, or when `flushCommitLogThoroughInterval` is over (upstream
     /// `FlushRealTimeService`).
     pub(super) fn flush_round(&self) {
@@ -63,14 +63,14 @@ impl Store {
         }
         self.flushed_timestamp.store(timestamp, Ordering::Release);
         self.flushed.fetch_max(target, Ordering::AcqRel);
-        self.flush_mark.synced(target);
+        self.flush_mark.record_sync(target);
         self.debug_check();
         drop(flushing);
         {
             let _guard = self.flush_done.0.lock();
             self.flush_done.1.notify_all();
         }
-        self.tell_watermarks();
+        self.notify_watermarks();
     }
 
     pub(super) fn dispatch_round(&self) {
@@ -88,17 +88,17 @@ impl Store {
 
     /// Handles errors of the background work. If the disk is full, the data stays in memory and is written later. After
     /// any other error the store fails permanently.
-    pub(crate) fn background_failed(&self, error: Error) {
+    pub(crate) fn background_failed(&self, error: StoreError) {
         if error.is_disk_full() {
-            *self.disk_full.lock() = Some(chain(&error));
+            *self.disk_full.lock() = Some(error_chain(&error));
             self.is_disk_full.store(true, Ordering::Release);
             return;
         }
-        self.poison(chain(&error));
+        self.poison(error_chain(&error));
     }
 
     /// Syncs queues and index, if they are not synced up to `position` yet.
-    pub(crate) fn sync_queues_up_to(&self, position: u64) -> Result<(), Error> {
+    pub(crate) fn sync_queues_up_to(&self, position: u64) -> Result<(), StoreError> {
         if self.checkpoint.lock().synced_dispatch >= position {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Store {
 
     /// Writes queues and index to their files, then saves our own offsets. If a sync is due, or if `last` is set,
     /// everything is synced.
-    pub(super) fn save_offsets(&self, last: bool) -> Result<(), Error> {
+    pub(super) fn save_offsets(&self, last: bool) -> Result<(), StoreError> {
         let mut state = self.checkpoint.lock();
         let since_sync = self.confirm_offset().saturating_sub(state.synced_dispatch);
         let due = last || state.last_sync.elapsed() >= SYNC_INTERVAL || since_sync >= OFFSETS_BYTES;
@@ -137,8 +137,8 @@ impl Store {
         let mut reached = None;
         if let Some(ends) = ends {
             let index_files = self.index.as_ref().map(IndexService::names);
-            reached = Some(queue_table::Expected {
-                queues: self.queues.reached(&ends),
+            reached = Some(queue_table::QueueTableSnapshot {
+                queues: self.queues.durable_ranges(&ends),
                 index_files: index_files.unwrap_or_default(),
             });
             self.queues.sync()?;
@@ -176,16 +176,16 @@ impl Store {
         state
             .files
             .write(&state.offsets)
-            .map_err(|e| Error::io("write", &path, e))?;
+            .map_err(|e| StoreError::io("write", &path, e))?;
         if let Some(reached) = reached {
             let table = self.config.root.join(QUEUE_TABLE);
-            queue_table::write(&table, &reached).map_err(|e| Error::io("write", table, e))?;
+            queue_table::write(&table, &reached).map_err(|e| StoreError::io("write", table, e))?;
         }
         if sync {
             state
                 .files
                 .sync()
-                .map_err(|e| Error::io("sync", &path, e))?;
+                .map_err(|e| StoreError::io("sync", &path, e))?;
         }
         Ok(())
     }
@@ -237,7 +237,12 @@ impl Store {
     }
 
     /// Fills `from..to` with zeros, but stops if the writer has reached this range.
-    pub(super) fn zero_ahead(&self, segment: &crate::segment::Segment, from: u64, to: u64) -> bool {
+    pub(super) fn zero_ahead(
+        &self,
+        segment: &crate::segment::LogSegment,
+        from: u64,
+        to: u64,
+    ) -> bool {
         const PIECE: u64 = 1 << 20;
         let zeros = vec![0; PIECE as usize];
         let mut at = from;
@@ -301,7 +306,7 @@ mod tests {
         let mut config = StoreConfig::new(dir.path());
         config.segment_size = 1 << 20;
         config.consume_queue_file_size = 20 * 100;
-        let store = Store::open(config, Arc::new(SystemClock)).unwrap();
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
         let queue = store.queue("t", 3).unwrap();
         let put = || {
             let message = PutMessage {
@@ -327,9 +332,15 @@ mod tests {
         put();
         store.queues.write_dirty(u64::MAX).unwrap();
         assert_eq!(queue.max_offset(), 2);
-        assert_eq!(store.queues.reached(&ends)[&("t".to_owned(), 3)].max, 1);
+        assert_eq!(
+            store.queues.durable_ranges(&ends)[&("t".to_owned(), 3)].max,
+            1
+        );
         let ends = store.queues.ends();
-        assert_eq!(store.queues.reached(&ends)[&("t".to_owned(), 3)].max, 2);
+        assert_eq!(
+            store.queues.durable_ranges(&ends)[&("t".to_owned(), 3)].max,
+            2
+        );
         store.shutdown();
     }
 }

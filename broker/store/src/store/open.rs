@@ -1,16 +1,16 @@
 //! Steps of [`Store::open_with_disk`](super::Store::open_with_disk).
 
-use super::LastStop;
-use crate::checkpoint::{Checkpoint, CheckpointFiles, Offsets};
+use super::LastShutdown;
+use crate::checkpoint::{CheckpointFiles, RecoveryOffsets, StoreCheckpoint};
 use crate::config::StoreConfig;
-use crate::error::Error;
-use crate::flush_mark::Noted;
-use crate::index_file::Stop;
-use crate::recovery::Recovered;
+use crate::error::StoreError;
+use crate::flush_mark::FlushMarkState;
+use crate::index_file::IndexShutdownKind;
+use crate::recovery::RecoveryResult;
 
 /// What the last process left behind.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Left {
+pub(super) struct PreviousRunState {
     /// The process closed the store.
     pub(super) clean: bool,
     /// A write or a sync of the process failed.
@@ -23,32 +23,37 @@ pub(super) struct Left {
     pub(super) began_in_this_boot: bool,
 }
 
-impl Left {
-    pub(super) fn last_stop(&self) -> LastStop {
+impl PreviousRunState {
+    pub(super) fn last_shutdown(&self) -> LastShutdown {
         match self.own {
             // Slaves or other members may still have the missing messages.
-            _ if self.lacks_end => LastStop::PowerLost,
-            _ if self.clean => LastStop::Clean,
-            Some((true, _)) => LastStop::Killed,
+            _ if self.lacks_end => LastShutdown::PowerLost,
+            _ if self.clean => LastShutdown::Clean,
+            Some((true, _)) => LastShutdown::Killed,
             // A process that died shortly after its start has not saved any offsets yet.
-            _ if self.began_in_this_boot && !self.failed => LastStop::Killed,
-            _ => LastStop::PowerLost,
+            _ if self.began_in_this_boot && !self.failed => LastShutdown::Killed,
+            _ => LastShutdown::PowerLost,
         }
     }
 
     /// The same for the index.
-    pub(super) fn stop_of_index(&self) -> Stop {
+    pub(super) fn index_shutdown_kind(&self) -> IndexShutdownKind {
         match self.own {
-            _ if self.clean => Stop::Clean,
-            Some((false, synced)) => Stop::PowerLost(synced),
-            _ => Stop::Killed,
+            _ if self.clean => IndexShutdownKind::Clean,
+            Some((false, synced)) => IndexShutdownKind::PowerLost(synced),
+            _ => IndexShutdownKind::Killed,
         }
     }
 }
 
 /// Up to where the log is on disk for certain. After a crash, its end may exist only in the page cache, and the first
 /// flush syncs it.
-pub(super) fn flushed(clean: bool, noted: Option<Noted>, end: u64, config: &StoreConfig) -> u64 {
+pub(super) fn flushed(
+    clean: bool,
+    noted: Option<FlushMarkState>,
+    end: u64,
+    config: &StoreConfig,
+) -> u64 {
     let is_raft_log = config.frames.is_some();
     match noted {
         _ if clean => end,
@@ -66,30 +71,30 @@ pub(super) fn flushed(clean: bool, noted: Option<Noted>, end: u64, config: &Stor
 }
 
 /// Saves what recovery found to be no longer valid, before new content takes its place. Returns the checkpoint.
-pub(super) fn settle(
+pub(super) fn persist_recovery(
     files: &CheckpointFiles,
-    recovered: &Recovered,
-    mut checkpoint: Checkpoint,
+    recovered: &RecoveryResult,
+    mut checkpoint: StoreCheckpoint,
     config: &StoreConfig,
-) -> Result<Checkpoint, Error> {
+) -> Result<StoreCheckpoint, StoreError> {
     if recovered.queues_rebuilt {
         // The queues were rebuilt and are not on disk yet. With 0, a Java broker knows this too.
         checkpoint.logics_msg_timestamp = 0;
-        let offsets = Offsets {
+        let offsets = RecoveryOffsets {
             checkpoint,
-            ..Offsets::default()
+            ..RecoveryOffsets::default()
         };
         files
             .write(&offsets)
             .and_then(|()| files.sync())
-            .map_err(|e| Error::io("write", config.root.join("checkpoint"), e))?;
+            .map_err(|e| StoreError::io("write", config.root.join("checkpoint"), e))?;
     }
     if !recovered.own_offsets_hold {
         // The offsets describe content that no longer exists.
         files
-            .forget()
-            .map_err(|e| Error::io("write", config.root.join("offsets"), e))?;
-        super::forget_table(config)?;
+            .invalidate_offsets()
+            .map_err(|e| StoreError::io("write", config.root.join("offsets"), e))?;
+        super::remove_queue_table(config)?;
     }
     Ok(checkpoint)
 }
@@ -98,7 +103,7 @@ pub(super) fn settle(
 mod tests {
     use super::*;
 
-    const LEFT: Left = Left {
+    const LEFT: PreviousRunState = PreviousRunState {
         clean: false,
         failed: false,
         lacks_end: false,
@@ -108,52 +113,55 @@ mod tests {
 
     #[test]
     fn a_stop_is_harmless_only_if_no_unsynced_data_can_be_missing() {
-        let own = |own| Left { own, ..LEFT };
+        let own = |own| PreviousRunState { own, ..LEFT };
         for (case, left, stop) in [
-            ("killed", LEFT, LastStop::Killed),
+            ("killed", LEFT, LastShutdown::Killed),
             (
                 "closed",
-                Left {
+                PreviousRunState {
                     clean: true,
                     ..LEFT
                 },
-                LastStop::Clean,
+                LastShutdown::Clean,
             ),
             (
                 "restart of the machine",
-                Left {
+                PreviousRunState {
                     began_in_this_boot: false,
                     ..own(Some((false, 70)))
                 },
-                LastStop::PowerLost,
+                LastShutdown::PowerLost,
             ),
             (
                 "killed at its start",
                 own(Some((false, 70))),
-                LastStop::Killed,
+                LastShutdown::Killed,
             ),
-            ("killed at its first start", own(None), LastStop::Killed),
+            ("killed at its first start", own(None), LastShutdown::Killed),
             (
                 "a sync failed",
-                Left {
+                PreviousRunState {
                     failed: true,
                     ..own(Some((false, 70)))
                 },
-                LastStop::PowerLost,
+                LastShutdown::PowerLost,
             ),
             (
                 "closed, then files were lost",
-                Left {
+                PreviousRunState {
                     clean: true,
                     lacks_end: true,
                     ..LEFT
                 },
-                LastStop::PowerLost,
+                LastShutdown::PowerLost,
             ),
         ] {
-            assert_eq!(left.last_stop(), stop, "{case}");
+            assert_eq!(left.last_shutdown(), stop, "{case}");
         }
-        assert_eq!(own(Some((false, 70))).stop_of_index(), Stop::PowerLost(70));
-        assert_eq!(own(None).stop_of_index(), Stop::Killed);
+        assert_eq!(
+            own(Some((false, 70))).index_shutdown_kind(),
+            IndexShutdownKind::PowerLost(70)
+        );
+        assert_eq!(own(None).index_shutdown_kind(), IndexShutdownKind::Killed);
     }
 }

@@ -1,20 +1,20 @@
 //! Functions for replication and Raft: cutting the log, starting it at another position, and reading its raw bytes.
 
 use super::*;
-use crate::recovery::unless_full;
+use crate::recovery::ignore_disk_full;
 
 /// How long cutting the log may wait until the bytes before the cut are written.
-const TRUNCATION_PATIENCE: Duration = Duration::from_secs(10);
+const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Store {
+impl MessageStore {
     /// Cuts the log at `position`, which must be the border of a record. Queues and index are cut too.
-    pub fn truncate_to(&self, position: u64) -> Result<(), Error> {
+    pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
-        let until = Instant::now() + TRUNCATION_PATIENCE;
+        let until = Instant::now() + TRUNCATION_TIMEOUT;
         while self.written() < position.min(self.appended()) && self.poisoned().is_none() {
             self.drive();
             if Instant::now() >= until {
-                return Err(Error::Invalid(format!(
+                return Err(StoreError::Invalid(format!(
                     "cannot truncate to {position}: the log is written up to {} only",
                     self.written()
                 )));
@@ -28,18 +28,18 @@ impl Store {
         let mut state = self.append.lock();
         let end = state.tail.position;
         if position > end || position < self.log.min() {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "cannot truncate to {position}: the log holds {}..{end}",
                 self.log.min()
             )));
         }
         if let Some(reason) = self.poisoned() {
-            return Err(NotWritable::Poisoned(reason).into());
+            return Err(NotWritableReason::Poisoned(reason).into());
         }
         // If the disk is full, the data stays in memory.
-        unless_full(self.queues.write_dirty(self.ring.oldest()))?;
+        ignore_disk_full(self.queues.write_dirty(self.ring.oldest()))?;
         if let Some(index) = &self.index {
-            unless_full(index.write())?;
+            ignore_disk_full(index.write())?;
         }
         self.cuts.fetch_add(1, Ordering::AcqRel);
         state.pending.clear();
@@ -47,12 +47,12 @@ impl Store {
         writer.unconfirmed.retain(|a| a.phy_offset < position);
         // Cut queues and index before the log. After a crash in between, the log is longer than they are, which
         // recovery repairs.
-        forget_table(&self.config)?;
+        remove_queue_table(&self.config)?;
         let last_phy = self.queues.truncate_to(position)?.unwrap_or(u64::MAX);
         if let Some(index) = &self.index {
             index.truncate_to(position)?;
         }
-        self.flush_mark.cut(position)?;
+        self.flush_mark.record_truncation(position)?;
         self.inherited.fetch_min(position, Ordering::AcqRel);
         for mark in [
             &self.confirm,
@@ -72,14 +72,14 @@ impl Store {
             frames.truncate_to(position, |at| {
                 let mut header = Vec::new();
                 self.read_log(at, FRAME_HEADER, &mut header)?;
-                Ok(Frame::parse(&header))
+                Ok(RaftFrame::parse(&header))
             })?;
         }
         state.tail = self.ring.reset(position);
         state.segment_end = position - position % self.log.size() + self.log.size();
         self.prepared.store(position, Ordering::Relaxed);
         self.write_target.store(position, Ordering::Relaxed);
-        self.log.cut(position)?;
+        self.log.truncate(position)?;
         // Reset the saved offsets, because they may be beyond `position`.
         checkpoint.offsets.dispatched = self.confirm_offset();
         checkpoint.offsets.synced = 0;
@@ -96,23 +96,23 @@ impl Store {
         checkpoint
             .files
             .write(&checkpoint.offsets)
-            .map_err(|e| Error::io("write", path, e))
+            .map_err(|e| StoreError::io("write", path, e))
     }
 
     /// Makes the log of an empty store start at `position`, which must be the start of a segment. Used by a slave whose
     /// master no longer has the beginning of its log.
-    pub fn start_at(&self, position: u64) -> Result<(), Error> {
+    pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _writer = self.writer.lock();
         let mut state = self.append.lock();
         if self.log.last_end() > self.log.min() && state.tail.position != self.log.min() {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "the log holds {}..{}",
                 self.log.min(),
                 state.tail.position
             )));
         }
         if !position.is_multiple_of(self.log.size()) {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "{position} is not the start of a segment of {} bytes",
                 self.log.size()
             )));
@@ -146,10 +146,15 @@ impl Store {
 
     /// Reads raw bytes from `position` up to `written`, but not beyond the end of the segment. Padding is read as
     /// zeros. Returns how many bytes were appended to `out`.
-    pub fn read_range(&self, position: u64, max: usize, out: &mut Vec<u8>) -> Result<usize, Error> {
+    pub fn read_range(
+        &self,
+        position: u64,
+        max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<usize, StoreError> {
         let written = self.written();
         if position < self.log.min() || position > written {
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "{position} is not within {}..{written}",
                 self.log.min()
             )));
@@ -166,7 +171,7 @@ impl Store {
         position: u64,
         len: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), StoreError> {
         let start = out.len();
         if self
             .ring
@@ -182,10 +187,10 @@ impl Store {
         let n = self
             .log
             .read(position, &mut out[start..])
-            .map_err(|e| Error::io("read", self.log.dir(), e))?;
+            .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         if n < len {
             out.truncate(start);
-            return Err(Error::Invalid(format!(
+            return Err(StoreError::Invalid(format!(
                 "{len} bytes at {position} are not in the log"
             )));
         }
@@ -193,7 +198,7 @@ impl Store {
     }
 
     /// How many times visible records were cut off since the store was opened.
-    pub fn cuts(&self) -> u64 {
+    pub fn truncation_count(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)
     }
 
@@ -203,7 +208,7 @@ impl Store {
     }
 
     /// How the last process that used this store ended.
-    pub fn last_stop(&self) -> LastStop {
+    pub fn last_shutdown(&self) -> LastShutdown {
         self.last_stop
     }
 
@@ -221,13 +226,13 @@ impl Store {
     /// time share one sync.
     pub fn request_flush(&self) {
         if self.flushed() < self.written() {
-            self.flush_wanted.ask(&self.signals.flush);
+            self.flush_wanted.request(&self.signals.flush);
         }
     }
 
     /// Returns start and end of each record in `from..to`. A record must start at `from`. A blank record counts with
     /// its first eight bytes, and the next record then starts in the next segment. Reads from disk, so it may block.
-    pub fn record_places(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, Error> {
+    pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
         let to = to.min(self.written());
         let size = self.log.size();
@@ -244,11 +249,11 @@ impl Store {
             }
             let rest = size - at % size;
             match record::peek(&block[(at - block_at) as usize..]) {
-                Peek::Blank { size } if size as u64 == rest => {
+                PeekedRecord::Blank { size } if size as u64 == rest => {
                     places.push((at, at + END_FILE_MIN_BLANK));
                     at += rest;
                 }
-                Peek::Record { size } if size as u64 <= rest => {
+                PeekedRecord::Record { size } if size as u64 <= rest => {
                     if at + size as u64 > to {
                         break;
                     }

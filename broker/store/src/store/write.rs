@@ -4,9 +4,9 @@
 use super::*;
 
 /// In a Raft log: about how many records are read back from the log in one round.
-const MAX_ARRIVALS_A_ROUND: usize = 16 << 10;
+const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
 
-impl Store {
+impl MessageStore {
     /// Writes everything that is waiting, adds it to queues and index, and calls the listeners. If another thread is
     /// doing this already, returns at once.
     ///
@@ -18,7 +18,7 @@ impl Store {
         }
     }
 
-    /// Like [`Store::drive`]. Returns false if work remains after this many rounds.
+    /// Like [`MessageStore::drive`]. Returns false if work remains after this many rounds.
     pub(super) fn drive_rounds(&self, rounds: usize) -> bool {
         let has_work = || self.has_work();
         let round = |writer: &mut WriterState| self.write_round(writer);
@@ -36,7 +36,7 @@ impl Store {
                     > self.confirm.load(Ordering::Acquire))
     }
 
-    /// One round of [`Store::drive`]. Returns false if there was nothing to do.
+    /// One round of [`MessageStore::drive`]. Returns false if there was nothing to do.
     pub(super) fn write_round(&self, writer: &mut WriterState) -> bool {
         if !self.has_work() {
             return false;
@@ -62,17 +62,17 @@ impl Store {
             self.written.store(end, Ordering::Release);
         }
         if let Err(error) = self.dispatch(writer) {
-            self.poison(format!("dispatch: {}", chain(&error)));
+            self.poison(format!("dispatch: {}", error_chain(&error)));
             return false;
         }
         self.debug_check();
         self.wake_background(end);
-        self.tell_watermarks();
+        self.notify_watermarks();
         true
     }
 
     /// Writes `from..to` from the ring to the segments, with `pwritev`.
-    pub(super) fn write(&self, mut from: u64, to: u64) -> Result<(), Error> {
+    pub(super) fn write(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while from < to {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
@@ -94,7 +94,7 @@ impl Store {
                     .write_at(&segment.file, &slices, from - segment.base)
                 {
                     Ok(0) => {
-                        return Err(Error::io(
+                        return Err(StoreError::io(
                             "write",
                             &segment.path,
                             io::ErrorKind::WriteZero.into(),
@@ -102,7 +102,7 @@ impl Store {
                     }
                     Ok(n) => from += n as u64,
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                    Err(e) => return Err(Error::io("write", &segment.path, e)),
+                    Err(e) => return Err(StoreError::io("write", &segment.path, e)),
                 }
             }
         }
@@ -111,23 +111,23 @@ impl Store {
 
     /// If the disk is full, the bytes stay in the ring and are written later. After any other error the store fails
     /// permanently.
-    pub(super) fn write_failed(&self, error: Error) {
+    pub(super) fn write_failed(&self, error: StoreError) {
         if error.is_disk_full() {
-            *self.disk_full.lock() = Some(chain(&error));
+            *self.disk_full.lock() = Some(error_chain(&error));
             self.is_disk_full.store(true, Ordering::Release);
             if !self.stalled.swap(true, Ordering::AcqRel) {
                 tracing::error!(
-                    error = chain(&error),
+                    error = error_chain(&error),
                     "the disk is full: writes are refused until there is space"
                 );
             }
-            self.tell_watermarks();
+            self.notify_watermarks();
             return;
         }
-        self.poison(chain(&error));
+        self.poison(error_chain(&error));
     }
 
-    pub(super) fn dispatch(&self, writer: &mut WriterState) -> Result<(), Error> {
+    pub(super) fn dispatch(&self, writer: &mut WriterState) -> Result<(), StoreError> {
         let written = self.written.load(Ordering::Acquire);
         let external = self.external_confirm.load(Ordering::Acquire);
         let limit = if external {
@@ -163,7 +163,7 @@ impl Store {
                     recovery::unit(arrival),
                 )?;
                 if from_log {
-                    self.queues.follow(&arrival.queue);
+                    self.queues.sync_next_offset(&arrival.queue);
                 }
             }
         }
@@ -200,8 +200,8 @@ impl Store {
         &self,
         from: u64,
         limit: u64,
-        out: &mut Vec<Arrival>,
-    ) -> Result<u64, Error> {
+        out: &mut Vec<MessageArrival>,
+    ) -> Result<u64, StoreError> {
         let mut position = from;
         let mut bytes = Vec::new();
         while position + END_FILE_MIN_BLANK <= limit {
@@ -211,36 +211,36 @@ impl Store {
             if begins_frame(&bytes) && position + FRAME_HEADER as u64 <= limit {
                 bytes.clear();
                 self.read_log(position, FRAME_HEADER, &mut bytes)?;
-                let frame = Frame::parse(&bytes)
+                let frame = RaftFrame::parse(&bytes)
                     .filter(|f| f.position == position && u64::from(f.len) <= rest)
-                    .ok_or_else(|| Error::Damaged(format!("no entry starts at {position}")))?;
-                if frame.end() > limit || out.len() >= MAX_ARRIVALS_A_ROUND {
+                    .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))?;
+                if frame.end() > limit || out.len() >= MAX_ARRIVALS_PER_ROUND {
                     break;
                 }
                 position = match frame.kind {
-                    Frame::RECORDS => position + FRAME_HEADER as u64,
+                    RaftFrame::RECORDS => position + FRAME_HEADER as u64,
                     _ => frame.end(),
                 };
                 continue;
             }
             match record::peek(&bytes) {
-                Peek::Blank { size } if size as u64 == rest => {
+                PeekedRecord::Blank { size } if size as u64 == rest => {
                     // The padding may not have arrived completely yet.
                     if position + rest > limit {
                         break;
                     }
                     position += rest;
                 }
-                Peek::Record { size } if size as u64 <= rest => {
+                PeekedRecord::Record { size } if size as u64 <= rest => {
                     if position + size as u64 > limit {
                         break;
                     }
                     bytes.clear();
                     self.read_log(position, size, &mut bytes)?;
                     let Some(record) =
-                        Record::parse(&bytes, true).filter(|r| r.phy_offset == position)
+                        StoredRecord::parse(&bytes, true).filter(|r| r.phy_offset == position)
                     else {
-                        return Err(Error::Damaged(format!(
+                        return Err(StoreError::Damaged(format!(
                             "the bytes received at {position} are not a valid record"
                         )));
                     };
@@ -253,7 +253,7 @@ impl Store {
                     position += size as u64;
                 }
                 _ => {
-                    return Err(Error::Damaged(format!(
+                    return Err(StoreError::Damaged(format!(
                         "the bytes received at {position} are not a valid record"
                     )));
                 }
@@ -271,7 +271,7 @@ impl Store {
             }
         };
         if wanted {
-            self.flush_wanted.ask(&self.signals.flush);
+            self.flush_wanted.request(&self.signals.flush);
         }
         if self.queues.unwritten() >= UNITS_WAKE {
             self.signals.dispatch.raise();

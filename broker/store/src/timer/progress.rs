@@ -114,7 +114,7 @@ impl TimerProgressFiles {
     }
 
     /// Stores the progress for the case that the process is killed.
-    pub fn note(&self, progress: &TimerProgress) -> io::Result<()> {
+    pub fn save(&self, progress: &TimerProgress) -> io::Result<()> {
         self.newest.write_all_at(&self.content(progress), 0)
     }
 
@@ -132,6 +132,6 @@ impl TimerProgressFiles {
     ) -> io::Result<()> {
         self.seen = checkpoint.encode();
         self.sync(progress)?;
-        self.note(progress)
+        self.save(progress)
     }
 }

@@ -12,7 +12,7 @@ fn message(due_ms: i64, phy_offset: u64) -> TimerUnit {
         phy_offset,
         size: 300,
         topic_hash: 7,
-        kind: TimerKind::Message,
+        kind: TimerRecordKind::Message,
     }
 }
 
@@ -28,7 +28,7 @@ fn hand_over(now_ms: i64) -> TimerHandOver {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum TimerOp {
     /// Minutes from the time that was read to, and how many.
     Add(i64, u8),
     /// A message that was added is copied to the end of the log.
@@ -39,12 +39,12 @@ enum Step {
     Kill(usize),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<TimerOp>> {
     let step = prop_oneof![
-        4 => (0..90_i64, 1..5_u8).prop_map(|(minutes, count)| Step::Add(minutes, count)),
-        1 => any::<prop::sample::Index>().prop_map(Step::Replace),
-        2 => (1..40_i64).prop_map(Step::Pass),
-        1 => (0..6_usize).prop_map(Step::Kill),
+        4 => (0..90_i64, 1..5_u8).prop_map(|(minutes, count)| TimerOp::Add(minutes, count)),
+        1 => any::<prop::sample::Index>().prop_map(TimerOp::Replace),
+        2 => (1..40_i64).prop_map(TimerOp::Pass),
+        1 => (0..6_usize).prop_map(TimerOp::Kill),
     ];
     prop::collection::vec(step, 1..40)
 }
@@ -63,7 +63,7 @@ proptest! {
         let mut added: Vec<TimerUnit> = Vec::new();
         for step in steps {
             match step {
-                Step::Add(minutes, count) => {
+                TimerOp::Add(minutes, count) => {
                     let units: Vec<_> = (0..count).map(|_| {
                         log += 1000;
                         message(now + minutes * MINUTE, log)
@@ -72,18 +72,18 @@ proptest! {
                     model.extend(units.iter().map(|unit| (unit.due_ms, unit.phy_offset)));
                     added.extend(units);
                 }
-                Step::Replace(which) => {
+                TimerOp::Replace(which) => {
                     let Some((due, phy_offset)) = (!model.is_empty())
                         .then(|| *which.get(&model.iter().copied().collect::<Vec<_>>())) else { continue };
                     log += 1000;
-                    let old = TimerUnit { size: 0, kind: TimerKind::Replaced, ..message(due, phy_offset) };
+                    let old = TimerUnit { size: 0, kind: TimerRecordKind::Replaced, ..message(due, phy_offset) };
                     let units = [old, message(due, log)];
                     index.add(&units).unwrap();
                     model.remove(&(due, phy_offset));
                     model.insert((due, log));
                     added.extend(units);
                 }
-                Step::Pass(minutes) => {
+                TimerOp::Pass(minutes) => {
                     now += minutes * MINUTE;
                     while let Some((due, units)) = index.take_due(now - 1).unwrap() {
                         prop_assert!(due < now);
@@ -92,9 +92,9 @@ proptest! {
                         }
                     }
                     prop_assert!(model.first().is_none_or(|(due, _)| *due >= now));
-                    index.forget_before(now).unwrap();
+                    index.delete_files_before(now).unwrap();
                 }
-                Step::Kill(again) => {
+                TimerOp::Kill(again) => {
                     index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
                     let again: Vec<_> = added.iter().rev().take(again).rev()
                         .filter(|unit| unit.due_ms >= now).copied().collect();
@@ -118,7 +118,7 @@ proptest! {
         let units: Vec<_> = minutes.iter().zip(1..)
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
-        let upstream = UpstreamTimers::new(dir.path());
+        let upstream = UpstreamTimerFiles::new(dir.path());
         let progress = TimerProgress { read_time_ms: now, delivered_below: 900, queue_offset: 61 };
         let checkpoint = upstream.write(&index, &progress, &hand_over(now)).unwrap();
         prop_assert_eq!(upstream.checkpoint().unwrap(), Some(checkpoint));
@@ -147,7 +147,7 @@ fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
         ..message(MINUTE, 3)
     };
     let delete = TimerUnit {
-        kind: TimerKind::Delete,
+        kind: TimerRecordKind::Delete,
         ..message(90 * MINUTE, 4)
     };
     index
@@ -179,7 +179,7 @@ fn progress_is_believed_until_the_original_had_the_store() {
     let (mut files, known) = open(false, None);
     assert_eq!(known, None);
     files.sync(&at(1)).unwrap();
-    files.note(&at(2)).unwrap();
+    files.save(&at(2)).unwrap();
     assert_eq!(open(false, None).1, Some(at(2)), "killed");
     assert_eq!(open(true, None).1, Some(at(1)), "power cut");
     let mut checkpoint = TimerCheckpoint {

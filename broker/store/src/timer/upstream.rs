@@ -15,7 +15,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::{TimerIndex, TimerKind, TimerProgress, TimerUnit};
+use super::{TimerIndex, TimerProgress, TimerRecordKind, TimerUnit};
 use crate::disk::read_full_at;
 use crate::record::{BLANK_MAGIC, i32_at, i64_at};
 use crate::segment::{file_name, numbered_files};
@@ -88,7 +88,7 @@ impl TimerCheckpoint {
 
 /// What is needed to write the files, in addition to the index.
 #[derive(Clone, Copy, Debug)]
-pub struct HandOver {
+pub struct TimerExportParams {
     pub now_ms: i64,
     /// `timerPrecisionMs`.
     pub precision_ms: i64,
@@ -105,11 +105,11 @@ pub struct HandOver {
 }
 
 /// The files of one store.
-pub struct UpstreamTimers {
+pub struct UpstreamTimerFiles {
     root: PathBuf,
 }
 
-impl UpstreamTimers {
+impl UpstreamTimerFiles {
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -137,7 +137,7 @@ impl UpstreamTimers {
     }
 
     /// Returns the messages that Apache's broker has not delivered, and the time before which all are delivered.
-    /// `of_record` reads a record of the timer topic.
+    /// `from_record` reads a record of the timer topic.
     pub fn read(
         &self,
         read_time_ms: i64,
@@ -175,8 +175,8 @@ impl UpstreamTimers {
                 size: unit.size,
                 topic_hash: unit.topic_hash,
                 kind: match unit.is_delete {
-                    true => TimerKind::Delete,
-                    false => TimerKind::Message,
+                    true => TimerRecordKind::Delete,
+                    false => TimerRecordKind::Message,
                 },
             });
         })?;
@@ -190,7 +190,7 @@ impl UpstreamTimers {
     }
 
     /// All slots that are in use.
-    fn slots(&self) -> io::Result<Vec<Slot>> {
+    fn slots(&self) -> io::Result<Vec<TimerWheelSlot>> {
         let file = match File::open(self.wheel()) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -214,14 +214,14 @@ impl UpstreamTimers {
             slots.extend(buffer[..n].chunks_exact(SLOT).filter_map(|bytes| {
                 let time = i64_at(bytes, 0)?;
                 let first = i64_at(bytes, 8)?;
-                (time > 0).then_some(Slot { time, first })
+                (time > 0).then_some(TimerWheelSlot { time, first })
             }));
             at += n as u64;
         }
         Ok(slots)
     }
 
-    fn for_each_unit(&self, from: u64, mut each: impl FnMut(LogUnit)) -> io::Result<()> {
+    fn for_each_unit(&self, from: u64, mut each: impl FnMut(TimerLogUnit)) -> io::Result<()> {
         for base in numbered_files(&self.log())? {
             let path = self.log().join(file_name(base));
             let file = File::open(&path)?;
@@ -234,7 +234,7 @@ impl UpstreamTimers {
             'file: loop {
                 let n = read_full_at(&file, &mut buffer, at)?;
                 for bytes in buffer[..n].chunks_exact(UNIT) {
-                    match LogUnit::decode(bytes) {
+                    match TimerLogUnit::decode(bytes) {
                         Some(unit) => each(unit),
                         None => break 'file,
                     }
@@ -253,7 +253,7 @@ impl UpstreamTimers {
         &self,
         index: &TimerIndex,
         progress: &TimerProgress,
-        with: &HandOver,
+        with: &TimerExportParams,
     ) -> io::Result<TimerCheckpoint> {
         let old = numbered_files(&self.log())?;
         let size = match old.first() {
@@ -267,7 +267,7 @@ impl UpstreamTimers {
             fs::remove_file(self.log().join(file_name(base)))?;
         }
         fs::create_dir_all(self.log())?;
-        let mut log = LogWriter::new(self.log(), size.max(UNIT_AND_END * 2));
+        let mut log = TimerLogWriter::new(self.log(), size.max(UNIT_AND_END * 2));
         let mut slots: BTreeMap<i64, (i64, i64, i32)> = BTreeMap::new();
         let now = with.now_ms.div_euclid(precision) * precision;
         index.for_each(progress.read_time_ms, |unit| {
@@ -279,8 +279,8 @@ impl UpstreamTimers {
             let slot = slots
                 .entry(slot_ms.div_euclid(precision))
                 .or_insert((-1, -1, 0));
-            let is_delete = unit.kind == TimerKind::Delete;
-            let at = log.push(&LogUnit {
+            let is_delete = unit.kind == TimerRecordKind::Delete;
+            let at = log.push(&TimerLogUnit {
                 previous: slot.1,
                 is_rolled,
                 is_delete,
@@ -300,7 +300,7 @@ impl UpstreamTimers {
         if let Some((phy_offset, size)) = with.last_record {
             // It is in a past slot, because only its offset is needed.
             let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
-            log.push(&LogUnit {
+            log.push(&TimerLogUnit {
                 previous: -1,
                 is_rolled: false,
                 is_delete: false,
@@ -350,7 +350,7 @@ impl UpstreamTimers {
     }
 }
 
-impl HandOver {
+impl TimerExportParams {
     /// The slot of a message, and whether Apache's broker has to copy the message from there (upstream
     /// `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {
@@ -368,13 +368,13 @@ impl HandOver {
 }
 
 #[derive(Clone, Copy)]
-struct Slot {
+struct TimerWheelSlot {
     time: i64,
     first: i64,
 }
 
 /// The slots are at most some days ahead of the read time, so the unit with the nearest result is the right one.
-fn precision_of(slots: &[Slot], read_time_ms: i64) -> i64 {
+fn precision_of(slots: &[TimerWheelSlot], read_time_ms: i64) -> i64 {
     let newest = slots.iter().map(|slot| slot.time).max().unwrap_or(0);
     PRECISIONS_MS
         .into_iter()
@@ -383,7 +383,7 @@ fn precision_of(slots: &[Slot], read_time_ms: i64) -> i64 {
 }
 
 #[derive(Clone, Copy)]
-struct LogUnit {
+struct TimerLogUnit {
     previous: i64,
     is_rolled: bool,
     is_delete: bool,
@@ -395,7 +395,7 @@ struct LogUnit {
     topic_hash: i32,
 }
 
-impl LogUnit {
+impl TimerLogUnit {
     fn encode(&self) -> [u8; UNIT] {
         let mut bytes = [0; UNIT];
         let mut magic = MAGIC;
@@ -437,14 +437,14 @@ impl LogUnit {
     }
 }
 
-struct LogWriter {
+struct TimerLogWriter {
     dir: PathBuf,
     size: u64,
     file: Option<BufWriter<File>>,
     end: u64,
 }
 
-impl LogWriter {
+impl TimerLogWriter {
     fn new(dir: PathBuf, size: u64) -> Self {
         Self {
             dir,
@@ -455,7 +455,7 @@ impl LogWriter {
     }
 
     /// Returns the position of the unit.
-    fn push(&mut self, unit: &LogUnit) -> io::Result<i64> {
+    fn push(&mut self, unit: &TimerLogUnit) -> io::Result<i64> {
         let rest = self.size - self.end % self.size;
         if rest < UNIT_AND_END {
             if let Some(mut file) = self.file.take() {

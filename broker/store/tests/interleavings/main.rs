@@ -1,4 +1,4 @@
-//! Tests of the handover, the ring, the signals and the waiters with the loom library. It runs each test with all
+//! Tests of the combining_lock, the ring, the signals and the waiters with the loom library. It runs each test with all
 //! possible orders of the threads' steps, up to a limited number of preemptions. `LOOM_MAX_PREEMPTIONS` raises this
 //! limit.
 
@@ -8,8 +8,8 @@
 mod sync;
 
 #[allow(dead_code)]
-#[path = "../../src/handover.rs"]
-mod handover;
+#[path = "../../src/combining_lock.rs"]
+mod combining_lock;
 #[allow(dead_code)]
 #[path = "../../src/ring.rs"]
 mod ring;
@@ -24,10 +24,10 @@ use std::time::Duration;
 
 use loom::thread;
 
-use handover::Handover;
-use ring::Ring;
-use signal::{Signal, Wanted};
-use waiters::Waiters;
+use combining_lock::CombiningLock;
+use ring::LogRing;
+use signal::{WakeRequest, WakeSignal};
+use waiters::WatermarkWaiters;
 
 use sync::{Arc, AtomicBool, AtomicU64, CHUNK, Mutex, Ordering};
 
@@ -40,20 +40,20 @@ fn every_order(test: impl Fn() + Send + Sync + 'static) {
 }
 
 /// A small model of `Store`: `appended` rises under a lock, and the writer raises `written`.
-struct Log {
+struct StoreModel {
     append: Mutex<()>,
     appended: AtomicU64,
     written: AtomicU64,
-    writer: Handover<u64>,
+    writer: CombiningLock<u64>,
 }
 
-impl Log {
+impl StoreModel {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             append: Mutex::new(()),
             appended: AtomicU64::new(0),
             written: AtomicU64::new(0),
-            writer: Handover::new(0),
+            writer: CombiningLock::new(0),
         })
     }
 
@@ -91,7 +91,7 @@ impl Log {
 #[test]
 fn whoever_finds_a_writer_may_leave_its_work_to_it() {
     every_order(|| {
-        let log = Log::new();
+        let log = StoreModel::new();
         let others: Vec<_> = (0..2)
             .map(|_| {
                 let log = log.clone();
@@ -111,7 +111,7 @@ fn whoever_finds_a_writer_may_leave_its_work_to_it() {
 #[test]
 fn a_writer_that_gives_up_after_its_rounds_says_so() {
     every_order(|| {
-        let log = Log::new();
+        let log = StoreModel::new();
         let other = {
             let log = log.clone();
             thread::spawn(move || {
@@ -138,7 +138,7 @@ fn a_writer_that_gives_up_after_its_rounds_says_so() {
 #[test]
 fn who_kept_writers_away_looks_for_what_they_left() {
     every_order(|| {
-        let log = Log::new();
+        let log = StoreModel::new();
         let other = {
             let log = log.clone();
             thread::spawn(move || {
@@ -161,7 +161,7 @@ fn byte_at(position: u64) -> u8 {
 #[test]
 fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
     every_order(|| {
-        let (ring, mut tail) = Ring::new(2 * CHUNK, 1);
+        let (ring, mut tail) = LogRing::new(2 * CHUNK, 1);
         let ring = Arc::new(ring);
         let reader = {
             let ring = ring.clone();
@@ -193,7 +193,7 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
 #[test]
 fn the_writer_reads_what_others_append_behind_it() {
     every_order(|| {
-        let (ring, tail) = Ring::new(3 * CHUNK, 0);
+        let (ring, tail) = LogRing::new(3 * CHUNK, 0);
         let shared = Arc::new((ring, Mutex::new(tail), AtomicU64::new(0)));
         let appender = {
             let shared = shared.clone();
@@ -226,15 +226,15 @@ fn the_writer_reads_what_others_append_behind_it() {
 #[test]
 fn no_request_for_a_flush_is_lost() {
     every_order(|| {
-        struct Shared {
-            signal: Signal,
-            wanted: Wanted,
+        struct SharedModelState {
+            signal: WakeSignal,
+            wanted: WakeRequest,
             written: AtomicU64,
             flushed: AtomicU64,
         }
-        let shared = Arc::new(Shared {
-            signal: Signal::default(),
-            wanted: Wanted::new(),
+        let shared = Arc::new(SharedModelState {
+            signal: WakeSignal::default(),
+            wanted: WakeRequest::new(),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
         });
@@ -252,7 +252,7 @@ fn no_request_for_a_flush_is_lost() {
         };
         for end in 1..=2 {
             shared.written.store(end, Ordering::Release);
-            shared.wanted.ask(&shared.signal);
+            shared.wanted.request(&shared.signal);
         }
         flusher.join().unwrap();
     });
@@ -261,7 +261,7 @@ fn no_request_for_a_flush_is_lost() {
 #[test]
 fn a_wake_up_before_the_sleep_counts() {
     every_order(|| {
-        let shared = Arc::new((Signal::default(), AtomicBool::new(false)));
+        let shared = Arc::new((WakeSignal::default(), AtomicBool::new(false)));
         let sleeper = {
             let shared = shared.clone();
             thread::spawn(move || {
@@ -281,18 +281,19 @@ fn a_wake_up_before_the_sleep_counts() {
 #[test]
 fn every_answer_is_given_once() {
     every_order(|| {
-        struct Shared {
-            waiters: Waiters<u64>,
+        struct SharedModelState {
+            waiters: WatermarkWaiters<u64>,
             written: AtomicU64,
             given: AtomicU64,
         }
-        let shared = Arc::new(Shared {
-            waiters: Waiters::default(),
+        let shared = Arc::new(SharedModelState {
+            waiters: WatermarkWaiters::default(),
             written: AtomicU64::new(0),
             given: AtomicU64::new(0),
         });
         // The answers are different digits of the sum, so a missing or repeated answer is visible.
-        let give = |shared: &Shared, answer| shared.given.fetch_add(answer, Ordering::AcqRel);
+        let give =
+            |shared: &SharedModelState, answer| shared.given.fetch_add(answer, Ordering::AcqRel);
         let senders: Vec<_> = [(2, 1), (1, 10)]
             .into_iter()
             .map(|(end, answer)| {
@@ -325,11 +326,11 @@ fn every_answer_is_given_once() {
 fn no_answer_waits_for_a_log_that_has_failed() {
     every_order(|| {
         let shared = Arc::new((
-            Waiters::default(),
+            WatermarkWaiters::default(),
             AtomicBool::new(false),
             AtomicU64::new(0),
         ));
-        let fail = |shared: &(Waiters<()>, AtomicBool, AtomicU64)| {
+        let fail = |shared: &(WatermarkWaiters<()>, AtomicBool, AtomicU64)| {
             let failed = shared.0.take(|_, ()| true).len() as u64;
             shared.2.fetch_add(failed, Ordering::AcqRel);
         };

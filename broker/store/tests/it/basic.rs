@@ -4,7 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use store::{Boundary, Confirm, Filter, GetStatus, PropertyFilter, PutError, Store};
+use store::{
+    BoundaryType, ConfirmMode, GetMessageStatus, MessageFilter, MessageStore, PropertyFilter,
+    PutError,
+};
 
 use crate::common::*;
 
@@ -28,14 +31,14 @@ fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
     assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
     store.shutdown();
     assert!(matches!(
-        append(&store, "topic", 1, &[Message::default()]),
+        append(&store, "topic", 1, &[TestMessage::default()]),
         Err(PutError::NotWritable(_))
     ));
     drop(store);
     assert!(!dir.path().join("abort").exists());
 
     let store = open(small(dir.path()));
-    assert_eq!(store.runtime_figures().recovered_records, 0);
+    assert_eq!(store.stats().recovered_records, 0);
     assert!(!get(&store, &request("topic", 1, 0, 32)).2);
     assert_eq!(bodies(&store, "topic", 1, 0), wanted);
     assert_eq!(put(&store, "topic", 1, b"next").queue_offset, 300);
@@ -53,9 +56,9 @@ fn a_topic_that_is_made_again_is_new_to_consumers_that_have_read_the_old_one() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(BEGIN);
     let store = open_at(small(dir.path()), Arc::clone(&clock));
-    let first_new = |topic| store.first_since_take_over(&store.queue(topic, 0).unwrap());
+    let first_new = |topic| store.first_offset_since_promotion(&store.queue(topic, 0).unwrap());
     put(&store, "other", 0, b"old");
-    store.take_over();
+    store.record_promotion();
     put(&store, "other", 0, b"new");
     clock.set(BEGIN + 60_000);
     store.delete_topic("none").unwrap();
@@ -74,8 +77,8 @@ fn a_second_store_on_the_same_folder_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(small(dir.path()));
     assert!(matches!(
-        Store::open(small(dir.path()), TestClock::at(0)),
-        Err(store::Error::Locked(_))
+        MessageStore::open(small(dir.path()), TestClock::at(0)),
+        Err(store::StoreError::Locked(_))
     ));
 }
 
@@ -87,16 +90,19 @@ fn statuses_and_limits_are_upstream_s() {
         let result = get(&store, &request(topic, 0, offset, 32)).0;
         (result.status, result.next_begin_offset)
     };
-    assert_eq!(status("none", 5), (GetStatus::NoMatchedLogicQueue, 0));
+    assert_eq!(
+        status("none", 5),
+        (GetMessageStatus::NoMatchedLogicQueue, 0)
+    );
     store.queue("t", 0).unwrap();
-    assert_eq!(status("t", 5), (GetStatus::NoMessageInQueue, 0));
+    assert_eq!(status("t", 5), (GetMessageStatus::NoMessageInQueue, 0));
     for i in 0..100u8 {
         let tags = i64::from(i % 4);
         append(
             &store,
             "t",
             0,
-            &[Message {
+            &[TestMessage {
                 body: &[i; 2000],
                 tags,
                 ..Default::default()
@@ -105,13 +111,16 @@ fn statuses_and_limits_are_upstream_s() {
         .unwrap();
         store.drive();
     }
-    assert_eq!(status("t", 100), (GetStatus::OffsetOverflowOne, 100));
-    assert_eq!(status("t", 101), (GetStatus::OffsetOverflowBadly, 100));
-    assert_eq!(status("t", -1), (GetStatus::OffsetTooSmall, 0));
+    assert_eq!(status("t", 100), (GetMessageStatus::OffsetOverflowOne, 100));
+    assert_eq!(
+        status("t", 101),
+        (GetMessageStatus::OffsetOverflowBadly, 100)
+    );
+    assert_eq!(status("t", -1), (GetMessageStatus::OffsetTooSmall, 0));
     let (result, bytes, _) = get(&store, &request("t", 0, 10, 100));
     assert_eq!(
         (result.status, result.count, result.next_begin_offset),
-        (GetStatus::Found, 32, 42)
+        (GetMessageStatus::Found, 32, 42)
     );
     assert_eq!(bytes.len(), result.bytes);
     let mut one = request("t", 0, 10, 100);
@@ -120,22 +129,22 @@ fn statuses_and_limits_are_upstream_s() {
     one.max_bytes = 5000;
     assert_eq!(get(&store, &one).0.count, 2);
     let mut tagged = request("t", 0, 0, 10);
-    tagged.filter = Filter::Tags(&[2]);
+    tagged.filter = MessageFilter::Tags(&[2]);
     let (result, bytes, _) = get(&store, &tagged);
     assert_eq!((result.count, result.next_begin_offset), (10, 39));
     assert_eq!(body(records(&bytes)[1])[0], 6);
-    tagged.filter = Filter::Tags(&[9]);
+    tagged.filter = MessageFilter::Tags(&[9]);
     let result = get(&store, &tagged).0;
     assert_eq!(
         (result.status, result.next_begin_offset),
-        (GetStatus::NoMatchedMessage, 100)
+        (GetMessageStatus::NoMatchedMessage, 100)
     );
 }
 
 /// Takes one of this many messages.
-struct OneIn(usize, AtomicUsize);
+struct EveryNthFilter(usize, AtomicUsize);
 
-impl PropertyFilter for OneIn {
+impl PropertyFilter for EveryNthFilter {
     fn matches(&self, _: &[u8]) -> bool {
         self.1
             .fetch_add(1, Ordering::Relaxed)
@@ -152,9 +161,9 @@ fn a_filter_of_rare_messages_is_answered_once_for_many_and_not_on_a_thread_that_
         put(&store, "t", 0, b"x");
     }
     let ask = |one_in: usize, offset: i64| {
-        let filter = OneIn(one_in, AtomicUsize::new(0));
+        let filter = EveryNthFilter(one_in, AtomicUsize::new(0));
         let mut wanted = request("t", 0, offset, 32);
-        wanted.filter = Filter::Properties(&filter);
+        wanted.filter = MessageFilter::Properties(&filter);
         let (result, _, is_quick) = get(&store, &wanted);
         (result.count, result.next_begin_offset, is_quick)
     };
@@ -185,7 +194,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
             to.lock().unwrap().push(-1);
         }
     }));
-    let messages = [Message {
+    let messages = [TestMessage {
         body: b"a",
         ..Default::default()
     }; 2];
@@ -194,7 +203,7 @@ fn listeners_hear_of_records_after_they_can_be_read() {
         &store,
         "t",
         0,
-        &[Message {
+        &[TestMessage {
             sys_flag: 0x4,
             ..Default::default()
         }],
@@ -212,7 +221,7 @@ fn external_confirm_holds_back_what_is_visible() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
     put(&store, "t", 0, b"before");
-    store.set_confirm(Confirm::External);
+    store.set_confirm(ConfirmMode::External);
     let first = put(&store, "t", 0, b"one");
     let second = put(&store, "t", 0, b"two");
     assert_eq!(store.written(), second.end);
@@ -237,7 +246,7 @@ fn external_confirm_holds_back_what_is_visible() {
 fn keys_and_times_find_their_records() {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(0);
-    let store = Store::open(small(dir.path()), clock.clone()).unwrap();
+    let store = MessageStore::open(small(dir.path()), clock.clone()).unwrap();
     for i in 0..500i64 {
         clock.set(10_000 + i * 10);
         let key = format!("k{} common", i % 100);
@@ -245,7 +254,7 @@ fn keys_and_times_find_their_records() {
             &store,
             "t",
             0,
-            &[Message {
+            &[TestMessage {
                 body: b"x",
                 key: &key,
                 ..Default::default()
@@ -254,7 +263,7 @@ fn keys_and_times_find_their_records() {
         .unwrap();
     }
     store.drive();
-    let offsets = |store: &Store, key: &str, begin, end| -> Vec<i64> {
+    let offsets = |store: &MessageStore, key: &str, begin, end| -> Vec<i64> {
         store
             .query("t", key, 64, begin, end)
             .records
@@ -266,13 +275,19 @@ fn keys_and_times_find_their_records() {
     assert_eq!(offsets(&store, "k7", 12_000, 13_999), [307, 207]);
     assert_eq!(offsets(&store, "common", 0, i64::MAX).len(), 64);
     assert!(store.query("u", "k7", 64, 0, i64::MAX).records.is_empty());
-    assert_eq!(store.offset_by_time("t", 0, 10_055, Boundary::Lower), 6);
-    assert_eq!(store.offset_by_time("t", 0, 10_055, Boundary::Upper), 5);
-    assert_eq!(store.offset_by_time("t", 0, 10_050, Boundary::Lower), 5);
-    assert_eq!(store.offset_by_time("t", 0, 99_999, Boundary::Lower), 500);
-    assert_eq!(store.offset_by_time("t", 0, 99_999, Boundary::Upper), 499);
-    assert_eq!(store.offset_by_time("t", 0, 0, Boundary::Lower), 0);
-    assert_eq!(store.offset_by_time("t", 9, 0, Boundary::Lower), 0);
+    assert_eq!(store.offset_by_time("t", 0, 10_055, BoundaryType::Lower), 6);
+    assert_eq!(store.offset_by_time("t", 0, 10_055, BoundaryType::Upper), 5);
+    assert_eq!(store.offset_by_time("t", 0, 10_050, BoundaryType::Lower), 5);
+    assert_eq!(
+        store.offset_by_time("t", 0, 99_999, BoundaryType::Lower),
+        500
+    );
+    assert_eq!(
+        store.offset_by_time("t", 0, 99_999, BoundaryType::Upper),
+        499
+    );
+    assert_eq!(store.offset_by_time("t", 0, 0, BoundaryType::Lower), 0);
+    assert_eq!(store.offset_by_time("t", 9, 0, BoundaryType::Lower), 0);
     assert_eq!(
         (
             store.earliest_store_time("t", 0),
@@ -290,9 +305,9 @@ fn keys_and_times_find_their_records() {
 fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
-    let message = Message {
+    let message = TestMessage {
         key: "k",
-        ..Message::default()
+        ..TestMessage::default()
     };
     append(&store, "t", 0, &[message]).unwrap();
     store.drive();

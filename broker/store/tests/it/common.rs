@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use store::{
-    Appended, Clock, Filter, FlushDiskType, GetOutcome, GetRequest, GetResult, PutError,
-    PutMessage, Store, StoreConfig, TagsCode,
+    AppendResult, Clock, FlushDiskType, GetMessageOutcome, GetMessageRequest, GetMessageResult,
+    MessageFilter, MessageStore, PutError, PutMessage, StoreConfig, TagsCode,
 };
 
 pub(crate) struct TestClock(pub(crate) AtomicI64);
@@ -50,12 +50,12 @@ pub(crate) fn small(root: &Path) -> StoreConfig {
     config
 }
 
-pub(crate) fn open(config: StoreConfig) -> Arc<Store> {
+pub(crate) fn open(config: StoreConfig) -> Arc<MessageStore> {
     open_at(config, TestClock::at(1_700_000_000_000))
 }
 
 /// Retries, because a store that was just dropped may keep its lock for a moment.
-pub(crate) fn open_at(config: StoreConfig, clock: Arc<TestClock>) -> Arc<Store> {
+pub(crate) fn open_at(config: StoreConfig, clock: Arc<TestClock>) -> Arc<MessageStore> {
     try_open(config, clock, Arc::new(store::RealDisk)).unwrap()
 }
 
@@ -63,11 +63,11 @@ pub(crate) fn try_open(
     config: StoreConfig,
     clock: Arc<TestClock>,
     disk: Arc<dyn store::Disk>,
-) -> Result<Arc<Store>, store::Error> {
+) -> Result<Arc<MessageStore>, store::StoreError> {
     let mut opened = None;
     wait(|| {
-        let result = Store::open_with_disk(config.clone(), clock.clone(), disk.clone());
-        let locked = matches!(result, Err(store::Error::Locked(_)));
+        let result = MessageStore::open_with_disk(config.clone(), clock.clone(), disk.clone());
+        let locked = matches!(result, Err(store::StoreError::Locked(_)));
         opened = Some(result);
         !locked
     });
@@ -79,7 +79,7 @@ pub(crate) fn host() -> SocketAddr {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Message<'a> {
+pub(crate) struct TestMessage<'a> {
     pub(crate) body: &'a [u8],
     pub(crate) tags: i64,
     pub(crate) key: &'a str,
@@ -87,11 +87,11 @@ pub(crate) struct Message<'a> {
 }
 
 pub(crate) fn append(
-    store: &Store,
+    store: &MessageStore,
     topic: &str,
     queue_id: i32,
-    messages: &[Message<'_>],
-) -> Result<Appended, PutError> {
+    messages: &[TestMessage<'_>],
+) -> Result<AppendResult, PutError> {
     let queue = store.queue(topic, queue_id).unwrap();
     let properties: Vec<String> = messages
         .iter()
@@ -125,12 +125,12 @@ pub(crate) fn append(
     store.append(&puts)
 }
 
-pub(crate) fn put(store: &Store, topic: &str, queue_id: i32, body: &[u8]) -> Appended {
+pub(crate) fn put(store: &MessageStore, topic: &str, queue_id: i32, body: &[u8]) -> AppendResult {
     let appended = append(
         store,
         topic,
         queue_id,
-        &[Message {
+        &[TestMessage {
             body,
             ..Default::default()
         }],
@@ -140,23 +140,31 @@ pub(crate) fn put(store: &Store, topic: &str, queue_id: i32, body: &[u8]) -> App
     appended
 }
 
-pub(crate) fn request(topic: &str, queue_id: i32, offset: i64, max_count: u32) -> GetRequest<'_> {
-    GetRequest {
+pub(crate) fn request(
+    topic: &str,
+    queue_id: i32,
+    offset: i64,
+    max_count: u32,
+) -> GetMessageRequest<'_> {
+    GetMessageRequest {
         topic,
         queue_id,
         offset,
         max_count,
         max_bytes: usize::MAX,
-        filter: Filter::All,
+        filter: MessageFilter::All,
     }
 }
 
 /// Reads from memory if possible, otherwise from disk. The flag says which.
-pub(crate) fn get(store: &Store, request: &GetRequest<'_>) -> (GetResult, Vec<u8>, bool) {
+pub(crate) fn get(
+    store: &MessageStore,
+    request: &GetMessageRequest<'_>,
+) -> (GetMessageResult, Vec<u8>, bool) {
     let mut out = BytesMut::new();
     match store.get_message(request, &mut out) {
-        GetOutcome::Done(result) => (result, out.to_vec(), true),
-        GetOutcome::Cold => {
+        GetMessageOutcome::Done(result) => (result, out.to_vec(), true),
+        GetMessageOutcome::Cold => {
             assert!(out.is_empty());
             let result = store.get_message_cold(request, &mut out);
             (result, out.to_vec(), false)
@@ -189,7 +197,12 @@ pub(crate) fn body(record: &[u8]) -> &[u8] {
 }
 
 /// Returns all bodies of a queue from `offset` on.
-pub(crate) fn bodies(store: &Store, topic: &str, queue_id: i32, mut offset: i64) -> Vec<Vec<u8>> {
+pub(crate) fn bodies(
+    store: &MessageStore,
+    topic: &str,
+    queue_id: i32,
+    mut offset: i64,
+) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     while offset < store.max_offset(topic, queue_id) {
         let (result, bytes, _) = get(store, &request(topic, queue_id, offset, 32));
@@ -204,7 +217,7 @@ pub(crate) fn bodies(store: &Store, topic: &str, queue_id: i32, mut offset: i64)
 }
 
 /// Stops a store as if its process had been killed: nothing is synced. Waits until its threads have ended too.
-pub(crate) fn crash(store: Arc<Store>) {
+pub(crate) fn crash(store: Arc<MessageStore>) {
     let lock = store.config().root.join("lock");
     drop(store);
     // A thread of the store may drop it last, so wait until its lock file is released.

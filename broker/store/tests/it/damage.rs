@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use store::Store;
+use store::MessageStore;
 
 use crate::common::*;
 
@@ -64,7 +64,7 @@ fn damage(root: &Path, seed: &mut u64) -> String {
 }
 
 /// Calls all functions that read.
-fn ask(store: &Store) {
+fn ask(store: &MessageStore) {
     for (topic, queues) in store.queues() {
         for queue_id in queues {
             let (min, max) = (
@@ -97,7 +97,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
     let store = open(small(made.path()));
     for i in 0..120u8 {
         let key = format!("k{}", i % 30);
-        let message = Message {
+        let message = TestMessage {
             body: &[i; 300],
             key: &key,
             ..Default::default()
@@ -120,7 +120,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
         for _ in 0..=random(&mut seed) % 3 {
             done.push(damage(dir.path(), &mut seed));
         }
-        let store = match Store::open(small(dir.path()), TestClock::at(1_700_000_000_000)) {
+        let store = match MessageStore::open(small(dir.path()), TestClock::at(1_700_000_000_000)) {
             Ok(store) => store,
             Err(error) => {
                 assert!(!error.to_string().is_empty(), "{done:?}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use store::{Disk, FlushDiskType, NotWritable, PutError, RealDisk, Store};
+use store::{Disk, FlushDiskType, MessageStore, NotWritableReason, PutError, RealDisk};
 
 use crate::common::*;
 
@@ -47,12 +47,13 @@ impl Disk for FaultyDisk {
     }
 }
 
-fn faulty(root: &std::path::Path, flush: FlushDiskType) -> (Arc<FaultyDisk>, Arc<Store>) {
+fn faulty(root: &std::path::Path, flush: FlushDiskType) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(root);
     config.flush = flush;
     let store =
-        Store::open_with_disk(config, TestClock::at(1_700_000_000_000), disk.clone()).unwrap();
+        MessageStore::open_with_disk(config, TestClock::at(1_700_000_000_000), disk.clone())
+            .unwrap();
     (disk, store)
 }
 
@@ -81,10 +82,10 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
     assert_eq!((store.written(), store.max_offset("t", 0)), (written, 1));
     assert!(store.watermarks().poisoned && !store.wait_flushed(lost.end, Duration::from_secs(20)));
     assert!(store.poisoned().unwrap().contains("os error 5"));
-    let refused = append(&store, "t", 0, &[Message::default()]);
+    let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(
         refused,
-        Err(PutError::NotWritable(NotWritable::Poisoned(_)))
+        Err(PutError::NotWritable(NotWritableReason::Poisoned(_)))
     ));
     assert_eq!(bodies(&store, "t", 0, 0), [b"good"]);
     disk.write.store(0, Ordering::SeqCst);
@@ -114,7 +115,7 @@ fn a_failed_fdatasync_poisons_the_store_and_fails_its_waiters() {
     assert!(!store.wait_flushed(waiting.end, Duration::from_secs(20)));
     wait(|| told.load(Ordering::SeqCst) == good.end);
     assert_eq!(store.flushed(), good.end);
-    assert!(append(&store, "t", 0, &[Message::default()]).is_err());
+    assert!(append(&store, "t", 0, &[TestMessage::default()]).is_err());
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
 }
 
@@ -125,9 +126,12 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     put(&store, "t", 0, b"before");
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"during");
-    assert!(matches!(store.writable(), Err(NotWritable::DiskFull(_))));
     assert!(matches!(
-        append(&store, "t", 0, &[Message::default()]),
+        store.writable(),
+        Err(NotWritableReason::DiskFull(_))
+    ));
+    assert!(matches!(
+        append(&store, "t", 0, &[TestMessage::default()]),
         Err(PutError::NotWritable(_))
     ));
     assert_eq!(store.poisoned(), None);
@@ -166,7 +170,7 @@ fn too_much_unflushed_is_answered_busy() {
     let mut config = small(dir.path());
     config.max_unflushed_bytes = 64 << 10;
     config.write_back_bytes = 32 << 10;
-    let store = Store::open_with_disk(config, TestClock::at(0), disk.clone()).unwrap();
+    let store = MessageStore::open_with_disk(config, TestClock::at(0), disk.clone()).unwrap();
     disk.sync.store(100, Ordering::SeqCst);
     let mut busy = None;
     for _ in 0..1_000 {
@@ -174,7 +178,7 @@ fn too_much_unflushed_is_answered_busy() {
             &store,
             "t",
             0,
-            &[Message {
+            &[TestMessage {
                 body: &[1; 4000],
                 ..Default::default()
             }],
@@ -188,7 +192,7 @@ fn too_much_unflushed_is_answered_busy() {
     }
     assert!(matches!(busy, Some(PutError::Busy(_))), "{busy:?}");
     disk.sync.store(0, Ordering::SeqCst);
-    wait(|| append(&store, "t", 0, &[Message::default()]).is_ok());
+    wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
 }
 
 /// If the disk of a group's member is full, it must refuse entries of the leader, still accept entries without
@@ -199,19 +203,19 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
     config.commit_log_path = Some(dir.path().join("dledger-n0"));
-    config.frames = Some(store::FrameConfig::default());
+    config.frames = Some(store::RaftLogConfig::default());
     let clock = TestClock::at(1_700_000_000_000);
-    let store = Store::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
+    let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
     store.drive();
     store.advance_confirm(first.end());
     store.open_gate(1).unwrap();
     let kept = put(&store, "t", 0, b"kept");
     store.advance_confirm(kept.end);
-    assert!(store.has_room(100_000));
+    assert!(store.has_capacity(100_000));
     disk.write.store(3, Ordering::SeqCst);
     put(&store, "t", 0, b"not written");
-    assert!(!store.has_room(1));
+    assert!(!store.has_capacity(1));
     assert_eq!(store.written(), kept.end);
     store.close_gate();
     store.follow_log().unwrap();
@@ -225,7 +229,7 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
     assert!(begin.elapsed() < Duration::from_secs(5));
     assert_eq!((store.appended(), store.last_entry().index), (kept.end, 2));
     disk.write.store(0, Ordering::SeqCst);
-    wait(|| store.has_room(1) && store.writable().is_ok());
+    wait(|| store.has_capacity(1) && store.writable().is_ok());
     let own = store.append_entry(3, 1, b"").unwrap();
     store.open_gate(3).unwrap_err();
     store.drive();
@@ -250,17 +254,17 @@ fn a_log_is_given_up_on_a_full_disk() {
     let disk = Arc::new(FaultyDisk::default());
     let mut config = small(dir.path());
     config.commit_log_path = Some(dir.path().join("dledger-n0"));
-    config.frames = Some(store::FrameConfig::default());
+    config.frames = Some(store::RaftLogConfig::default());
     let clock = TestClock::at(1_700_000_000_000);
-    let store = Store::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
+    let store = MessageStore::open_with_disk(config.clone(), clock, disk.clone()).unwrap();
     let first = store.append_entry(1, 1, b"").unwrap();
     store.drive();
     store.advance_confirm(first.end());
     store.open_gate(1).unwrap();
-    let keyed = Message {
+    let keyed = TestMessage {
         body: b"body",
         key: "k",
-        ..Message::default()
+        ..TestMessage::default()
     };
     for _ in 0..20 {
         append(&store, "t", 0, &[keyed]).unwrap();

@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use store::{GetStatus, Store, StoreConfig, TIMER_TOPIC, TimerUnit, UpstreamTimers};
+use store::{
+    GetMessageStatus, MessageStore, StoreConfig, TIMER_TOPIC, TimerUnit, UpstreamTimerFiles,
+};
 
 use crate::common::*;
 
@@ -42,7 +44,7 @@ fn config(root: &Path) -> StoreConfig {
     config
 }
 
-struct Seen {
+struct ObservedMessage {
     offset_msg_id: String,
     body_sha: String,
     tags_code: i64,
@@ -57,7 +59,7 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn look(record: &[u8], tags_code: i64) -> Seen {
+fn look(record: &[u8], tags_code: i64) -> ObservedMessage {
     let phy_offset = i64_at(record, 28);
     let mut id = record[64..72].to_vec();
     id.extend(phy_offset.to_be_bytes());
@@ -68,7 +70,7 @@ fn look(record: &[u8], tags_code: i64) -> Seen {
             .read_to_end(&mut content)
             .unwrap();
     }
-    Seen {
+    ObservedMessage {
         offset_msg_id: hex(&id).to_uppercase(),
         body_sha: hex(&Sha256::digest(&content))[..16].to_owned(),
         tags_code,
@@ -77,12 +79,12 @@ fn look(record: &[u8], tags_code: i64) -> Seen {
     }
 }
 
-fn read_queue(store: &Store, topic: &str, queue_id: i32) -> Vec<Seen> {
+fn read_queue(store: &MessageStore, topic: &str, queue_id: i32) -> Vec<ObservedMessage> {
     let mut seen = Vec::new();
     let mut offset = store.min_offset(topic, queue_id);
     while offset < store.max_offset(topic, queue_id) {
         let (result, bytes, _) = get(store, &request(topic, queue_id, offset, 32));
-        assert_eq!(result.status, GetStatus::Found);
+        assert_eq!(result.status, GetMessageStatus::Found);
         let units = store.query_consume_queue(topic, queue_id, offset, result.count as usize);
         for (record, unit) in records(&bytes).into_iter().zip(units) {
             assert_eq!((i64_at(record, 28), record.len() as i32), (unit.0, unit.1));
@@ -94,7 +96,7 @@ fn read_queue(store: &Store, topic: &str, queue_id: i32) -> Vec<Seen> {
 }
 
 /// Checks all expected queues, messages and keys.
-fn check(store: &Store, expect: &Value) {
+fn check(store: &MessageStore, expect: &Value) {
     let mut all = BTreeMap::new();
     for queue in expect["queues"].as_array().unwrap() {
         let (topic, queue_id) = (
@@ -217,7 +219,7 @@ fn a_store_of_5_3_3_after_kill() {
     take_over("5.3.3-killed");
 }
 
-fn without(names: &[&str], name: &str) -> (tempfile::TempDir, Arc<Store>, Value) {
+fn without(names: &[&str], name: &str) -> (tempfile::TempDir, Arc<MessageStore>, Value) {
     let dir = tempfile::tempdir().unwrap();
     let (root, expect) = unpack(name, dir.path());
     for name in names {
@@ -253,10 +255,10 @@ fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     extract("5.3.3-timers", dir.path());
     let root = dir.path().join("5.3.3-timers");
     let store = open(config(&root));
-    let upstream = UpstreamTimers::new(&root);
+    let upstream = UpstreamTimerFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
-    let read = |phy_offset: u64, _| Some(TimerUnit::of_record(&store.record_at(phy_offset)?)?.0);
+    let read = |phy_offset: u64, _| Some(TimerUnit::from_record(&store.record_at(phy_offset)?)?.0);
     let (mut units, read_time) = upstream.read(checkpoint.read_time_ms, &read).unwrap();
     assert_eq!(read_time, 1_797_550_900_000);
     units.sort_by_key(|unit| unit.phy_offset);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use store::{EntryId, FRAME_HEADER, Frame, FrameConfig, PutError, Store, StoreConfig};
+use store::{EntryId, FRAME_HEADER, MessageStore, PutError, RaftFrame, RaftLogConfig, StoreConfig};
 
 use crate::common::*;
 
@@ -16,24 +16,24 @@ const TABLES: u32 = 3;
 fn framed(root: &Path) -> StoreConfig {
     let mut config = small(root);
     config.commit_log_path = Some(root.join("dledger-n0"));
-    config.frames = Some(FrameConfig::default());
+    config.frames = Some(RaftLogConfig::default());
     config
 }
 
 /// Makes this store the leader: appends an entry without messages, commits it and opens the gate.
-fn lead(store: &Store, term: u64) {
+fn lead(store: &MessageStore, term: u64) {
     let frame = store.append_entry(term, OWN, b"").unwrap();
     store.drive();
     store.advance_confirm(frame.end());
     store.open_gate(term).unwrap();
 }
 
-fn commit_all(store: &Store) {
+fn commit_all(store: &MessageStore) {
     store.advance_confirm(store.written());
 }
 
 /// Copies all missing entries from one store to another.
-fn copy(from: &Store, to: &Store) {
+fn copy(from: &MessageStore, to: &MessageStore) {
     for index in to.last_entry().index + 1..=from.last_entry().index {
         let frame = from.frame(index).unwrap().unwrap();
         let mut bytes = Vec::new();
@@ -43,13 +43,13 @@ fn copy(from: &Store, to: &Store) {
     }
 }
 
-fn frames(store: &Store) -> Vec<Frame> {
+fn frames(store: &MessageStore) -> Vec<RaftFrame> {
     (store.compacted_entry().index + 1..=store.last_entry().index)
         .map(|index| store.frame(index).unwrap().unwrap())
         .collect()
 }
 
-fn fill(store: &Store, count: u8) {
+fn fill(store: &MessageStore, count: u8) {
     for i in 0..count {
         put(
             store,
@@ -65,14 +65,14 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));
     assert_eq!(
-        append(&store, "t", 0, &[Message::default()]),
+        append(&store, "t", 0, &[TestMessage::default()]),
         Err(PutError::NotLeader)
     );
     lead(&store, 1);
-    let batch = [Message {
+    let batch = [TestMessage {
         body: b"both",
         key: "k",
-        ..Message::default()
+        ..TestMessage::default()
     }; 2];
     let first = append(&store, "t", 0, &batch).unwrap();
     store.drive();
@@ -110,7 +110,7 @@ fn only_what_is_committed_is_shown_and_all_of_it_after_a_restart() {
 }
 
 /// Appends a message after another leader took over.
-fn put_again(store: &Store) -> store::Appended {
+fn put_again(store: &MessageStore) -> store::AppendResult {
     lead(store, store.last_entry().term + 1);
     put(store, "t", 0, b"next")
 }
@@ -158,7 +158,7 @@ fn a_follower_holds_the_same_bytes_and_goes_on_as_leader() {
     lead(&follower, 2);
     leader.close_gate();
     assert_eq!(
-        append(&leader, "t", 0, &[Message::default()]),
+        append(&leader, "t", 0, &[TestMessage::default()]),
         Err(PutError::NotLeader)
     );
     let next = put(&follower, "t", 0, b"of the new leader");
@@ -318,7 +318,7 @@ fn the_table_of_entries_is_built_from_the_log_when_its_files_are_missing_or_wron
     }
 }
 
-fn lead_again(store: &Store, term: u64) {
+fn lead_again(store: &MessageStore, term: u64) {
     store.close_gate();
     store.follow_log().unwrap();
     lead(store, term);
@@ -327,9 +327,9 @@ fn lead_again(store: &Store, term: u64) {
 /// A clock that is much later than the files' times. It also counts how often retention runs, because each run reads
 /// the hour.
 #[derive(Default)]
-struct Rounds(AtomicU64);
+struct RetentionCountingClock(AtomicU64);
 
-impl store::Clock for Rounds {
+impl store::Clock for RetentionCountingClock {
     fn now_ms(&self) -> i64 {
         4_000_000_000_000
     }
@@ -354,8 +354,8 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     wait(|| store.flushed() == store.written());
     store.shutdown();
     drop(store);
-    let rounds = Arc::new(Rounds::default());
-    let store = Store::open(config.clone(), rounds.clone()).unwrap();
+    let rounds = Arc::new(RetentionCountingClock::default());
+    let store = MessageStore::open(config.clone(), rounds.clone()).unwrap();
     commit_all(&store);
     // A committed entry may still be needed, so only `allow_deletion_before` allows the deletion.
     let applied = before
@@ -386,7 +386,7 @@ fn retention_leaves_index_and_term_of_what_it_took() {
     assert_eq!(store.entry_term(compacted.index).unwrap(), Some(3));
     assert_eq!(store.frame(compacted.index).unwrap(), None);
     crash(store);
-    let store = Store::open(config, rounds).unwrap();
+    let store = MessageStore::open(config, rounds).unwrap();
     assert_eq!(store.compacted_entry(), compacted);
     assert_eq!(frames(&store), before[compacted.index as usize..]);
 }
@@ -456,11 +456,11 @@ fn nothing_is_appended_to_a_topic_while_it_is_refused() {
     let store = open(framed(dir.path()));
     lead(&store, 1);
     put(&store, "t", 0, b"before");
-    store.refuse_topic("t", true);
-    let refused = append(&store, "t", 0, &[Message::default()]);
+    store.set_topic_blocked("t", true);
+    let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(refused, Err(PutError::Busy(_))), "{refused:?}");
     put(&store, "u", 0, b"another");
-    store.refuse_topic("t", false);
+    store.set_topic_blocked("t", false);
     put(&store, "t", 0, b"behind");
     commit_all(&store);
     assert_eq!(store.max_offset("t", 0), 2);
@@ -510,13 +510,13 @@ fn the_log_of_one_mode_is_refused_in_the_other() {
     store.shutdown();
     drop(store);
     let clock = || TestClock::at(0);
-    let refused = |config| match Store::open(config, clock()) {
-        Err(store::Error::Unsupported(text)) => text,
+    let refused = |config| match MessageStore::open(config, clock()) {
+        Err(store::StoreError::Unsupported(text)) => text,
         other => panic!("{:?}", other.map(|_| ())),
     };
     assert!(refused(small(dir.path())).contains("dledger group"));
     let plain = tempfile::tempdir().unwrap();
-    let store: Arc<Store> = open(small(plain.path()));
+    let store: Arc<MessageStore> = open(small(plain.path()));
     put(&store, "t", 0, b"x");
     store.shutdown();
     drop(store);
@@ -565,9 +565,9 @@ fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     fs::remove_file(dir.path().join("flushed")).unwrap();
     let store = open(framed(dir.path()));
     assert_eq!(frames(&store), all[..all.len() - 10]);
-    assert!(store.runtime_figures().recovered_records < 30);
+    assert!(store.stats().recovered_records < 30);
     let mut config = framed(dir.path());
-    config.frames = Some(FrameConfig { committed: 0 });
+    config.frames = Some(RaftLogConfig { committed: 0 });
     commit_all(&store);
     assert_eq!(bodies(&store, "t", 0, 34).len(), 30 - 10);
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use store::{Clock, FRAME_HEADER, Frame, FrameConfig, Store, StoreConfig};
+use store::{Clock, FRAME_HEADER, MessageStore, RaftFrame, RaftLogConfig, StoreConfig};
 
 use crate::common::*;
 use crate::model::{cases, seed};
@@ -18,7 +18,7 @@ const QUEUES: i32 = 3;
 const LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug)]
-enum Op {
+enum RaftLogOp {
     /// Appends messages, one entry each. Does nothing if this member is not the leader.
     Send {
         queue_id: i32,
@@ -46,34 +46,34 @@ enum Op {
     Expire,
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn op() -> impl Strategy<Value = RaftLogOp> {
     prop_oneof![
         20 => (0..QUEUES, prop::collection::vec(0..3000usize, 1..5))
-            .prop_map(|(queue_id, sizes)| Op::Send { queue_id, sizes }),
-        4 => Just(Op::Lead),
-        4 => (0..8usize, 1..6usize).prop_map(|(cut, entries)| Op::Follow { cut, entries }),
-        8 => (0..4usize).prop_map(|leave| Op::Commit { leave }),
-        3 => Just(Op::Flush),
-        2 => Just(Op::Stop),
-        3 => Just(Op::Kill),
-        2 => Just(Op::Fail),
-        4 => any::<bool>().prop_map(|known| Op::PowerCut { known }),
-        2 => Just(Op::Expire),
+            .prop_map(|(queue_id, sizes)| RaftLogOp::Send { queue_id, sizes }),
+        4 => Just(RaftLogOp::Lead),
+        4 => (0..8usize, 1..6usize).prop_map(|(cut, entries)| RaftLogOp::Follow { cut, entries }),
+        8 => (0..4usize).prop_map(|leave| RaftLogOp::Commit { leave }),
+        3 => Just(RaftLogOp::Flush),
+        2 => Just(RaftLogOp::Stop),
+        3 => Just(RaftLogOp::Kill),
+        2 => Just(RaftLogOp::Fail),
+        4 => any::<bool>().prop_map(|known| RaftLogOp::PowerCut { known }),
+        2 => Just(RaftLogOp::Expire),
     ]
 }
 
-struct Entry {
-    frame: Frame,
+struct ModelEntry {
+    frame: RaftFrame,
     /// Queue, queue offset and body of the message.
     message: Option<(i32, i64, Vec<u8>)>,
 }
 
-struct Member {
+struct ModelMember {
     disk: Arc<TornDisk>,
     config: StoreConfig,
-    open: Option<Arc<Store>>,
+    open: Option<Arc<MessageStore>>,
     /// The entries after `compacted_entry`.
-    entries: Vec<Entry>,
+    entries: Vec<ModelEntry>,
     term: u64,
     /// Index of the last committed entry.
     committed: u64,
@@ -94,11 +94,11 @@ fn place(end: u64, len: u64, segment: u64) -> u64 {
     if len + 8 <= rest { end } else { end + rest }
 }
 
-impl Member {
+impl ModelMember {
     fn new(root: &Path) -> Self {
         let mut config = small(root);
         config.commit_log_path = Some(root.join("dledger-n0"));
-        config.frames = Some(FrameConfig::default());
+        config.frames = Some(RaftLogConfig::default());
         config.file_reserved_hours = u64::MAX;
         config.delete_when = vec![clock().local_hour()];
         config.clean_resource_interval = Duration::from_millis(5);
@@ -118,7 +118,7 @@ impl Member {
         member
     }
 
-    fn store(&self) -> &Store {
+    fn store(&self) -> &MessageStore {
         self.open.as_ref().unwrap()
     }
 
@@ -135,7 +135,7 @@ impl Member {
     }
 
     fn start(&mut self, committed: u64) {
-        self.config.frames = Some(FrameConfig { committed });
+        self.config.frames = Some(RaftLogConfig { committed });
         let store = try_open(self.config.clone(), clock(), self.disk.clone());
         self.open = Some(store.unwrap());
         self.leads = false;
@@ -156,7 +156,7 @@ impl Member {
     fn own_entry(&mut self) {
         let frame = self.store().append_entry(self.term, OWN, b"own").unwrap();
         let message = None;
-        self.entries.push(Entry { frame, message });
+        self.entries.push(ModelEntry { frame, message });
         self.store().drive();
     }
 
@@ -185,7 +185,7 @@ impl Member {
         for _ in 0..entries {
             let body = [7; 900];
             let len = (FRAME_HEADER + body.len()) as u32;
-            let frame = Frame {
+            let frame = RaftFrame {
                 index: self.last() + 1,
                 term: self.term,
                 position: place(
@@ -200,7 +200,7 @@ impl Member {
             let bytes = [&frame.header()[..], &body].concat();
             self.store().append_received(&frame, &bytes).unwrap();
             let message = None;
-            self.entries.push(Entry { frame, message });
+            self.entries.push(ModelEntry { frame, message });
         }
         self.store().drive();
     }
@@ -211,16 +211,16 @@ impl Member {
         let appended = put(self.store(), "q", queue_id, &body);
         let frame = self.store().frame(self.last() + 1).unwrap().unwrap();
         let message = Some((queue_id, appended.queue_offset, body));
-        self.entries.push(Entry { frame, message });
+        self.entries.push(ModelEntry { frame, message });
     }
 
-    fn run(&mut self, op: Op) {
+    fn run(&mut self, op: RaftLogOp) {
         match op {
-            Op::Send { queue_id, sizes } if self.leads => {
+            RaftLogOp::Send { queue_id, sizes } if self.leads => {
                 sizes.into_iter().for_each(|size| self.send(queue_id, size));
             }
-            Op::Send { .. } => {}
-            Op::Lead => {
+            RaftLogOp::Send { .. } => {}
+            RaftLogOp::Lead => {
                 self.follow();
                 self.term += 1;
                 self.own_entry();
@@ -228,29 +228,29 @@ impl Member {
                 self.store().open_gate(self.term).unwrap();
                 self.leads = true;
             }
-            Op::Follow { cut, entries } => {
+            RaftLogOp::Follow { cut, entries } => {
                 self.follow();
                 self.cut(cut);
                 self.term += 1;
                 self.receive(entries);
             }
-            Op::Commit { leave } => {
+            RaftLogOp::Commit { leave } => {
                 let index = self.last().saturating_sub(leave as u64);
                 if index > self.committed {
                     self.commit(index);
                 }
             }
-            Op::Flush => assert!(self.store().wait_flushed(self.store().written(), LIMIT)),
-            Op::Stop => {
+            RaftLogOp::Flush => assert!(self.store().wait_flushed(self.store().written(), LIMIT)),
+            RaftLogOp::Stop => {
                 self.store().shutdown();
                 let committed = self.crash();
                 self.start(committed);
             }
-            Op::Kill => {
+            RaftLogOp::Kill => {
                 let committed = self.crash();
                 self.start(committed);
             }
-            Op::Fail => {
+            RaftLogOp::Fail => {
                 self.disk.fails.store(true, Ordering::SeqCst);
                 self.own_entry();
                 assert!(!self.store().wait_flushed(self.store().written(), LIMIT));
@@ -258,7 +258,7 @@ impl Member {
                 self.disk.fails.store(false, Ordering::SeqCst);
                 self.start(committed);
             }
-            Op::PowerCut { known } => {
+            RaftLogOp::PowerCut { known } => {
                 let committed = self.crash();
                 self.disk.power_cut();
                 another_boot(&self.config.root);
@@ -275,7 +275,7 @@ impl Member {
                 );
                 self.durable = self.durable.min(self.store().written());
             }
-            Op::Expire => self.expire(),
+            RaftLogOp::Expire => self.expire(),
         }
         self.check();
         self.durable = self.durable.max(self.store().flushed());
@@ -325,7 +325,7 @@ impl Member {
             assert_eq!(frame, Some(entry.frame));
             let mut bytes = Vec::new();
             store.read_frame(&entry.frame, &mut bytes).unwrap();
-            assert!(entry.frame.vouches_for(&bytes), "{:?}", entry.frame);
+            assert!(entry.frame.verify(&bytes), "{:?}", entry.frame);
         }
         for queue in 0..QUEUES {
             let wanted: Vec<(i64, &[u8])> = self.shown(queue).collect();
@@ -343,8 +343,8 @@ proptest! {
     #[test]
     fn the_log_of_a_group_is_a_vec_whatever_happens_to_it(ops in prop::collection::vec(op(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
-        let mut member = Member::new(dir.path());
-        member.run(Op::Lead);
+        let mut member = ModelMember::new(dir.path());
+        member.run(RaftLogOp::Lead);
         ops.into_iter().for_each(|op| member.run(op));
     }
 }

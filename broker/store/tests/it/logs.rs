@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use store::{Clock, GetStatus, PutError, Store, SystemClock};
+use store::{Clock, GetMessageStatus, MessageStore, PutError, SystemClock};
 
 use crate::common::*;
 
-fn copy(from: &Store, to: &Store, chunk: usize) {
+fn copy(from: &MessageStore, to: &MessageStore, chunk: usize) {
     while to.appended() < from.written() {
         let mut bytes = Vec::new();
         let position = to.appended();
@@ -34,7 +34,7 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
                 &master,
                 "t",
                 i as i32 % 2,
-                &[Message {
+                &[TestMessage {
                     body: &body,
                     key: &format!("k{i}"),
                     ..Default::default()
@@ -114,7 +114,7 @@ fn an_empty_store_can_begin_at_any_segment() {
     );
     assert_eq!(
         get(&slave, &request("t", 0, 0, 1)).0.status,
-        GetStatus::OffsetTooSmall
+        GetMessageStatus::OffsetTooSmall
     );
     crash(slave);
     let slave = open(small(dirs[1].path()));
@@ -161,7 +161,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
             &store,
             "t",
             0,
-            &[Message {
+            &[TestMessage {
                 body: &[i; 1000],
                 key: &format!("k{i}"),
                 ..Default::default()
@@ -184,7 +184,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
     let (result, ..) = get(&store, &request("t", 0, 0, 1));
     assert_eq!(
         (result.status, result.next_begin_offset),
-        (GetStatus::OffsetTooSmall, min)
+        (GetMessageStatus::OffsetTooSmall, min)
     );
     assert!(store.query("t", "k3", 9, 0, i64::MAX).records.is_empty());
     assert!(store.record_at(0).is_none());
@@ -239,7 +239,7 @@ fn many_queues_open_at_once_and_lazily() {
             &store,
             &format!("t{}", queue_id / 100),
             queue_id % 100,
-            &[Message {
+            &[TestMessage {
                 body: b"x",
                 ..Default::default()
             }],
@@ -250,7 +250,7 @@ fn many_queues_open_at_once_and_lazily() {
     store.shutdown();
     drop(store);
     let store = open(config);
-    assert_eq!(store.runtime_figures().queues, 2_000);
+    assert_eq!(store.stats().queues, 2_000);
     for queue_id in 0..2_000 {
         assert_eq!(
             store.max_offset(&format!("t{}", queue_id / 100), queue_id % 100),
@@ -351,7 +351,7 @@ fn lost_and_damaged_index_files_are_rebuilt() {
     let store = open(small(dir.path()));
     for i in 0..700 {
         let key = format!("k{i}");
-        let message = Message {
+        let message = TestMessage {
             body: b"x",
             key: &key,
             ..Default::default()
@@ -416,7 +416,7 @@ fn index_files_are_deleted_while_queries_read_them() {
         }
         for i in 0..3_000u32 {
             let key = format!("k{i} all");
-            let message = Message {
+            let message = TestMessage {
                 body: &[1; 100],
                 key: &key,
                 ..Default::default()
@@ -455,7 +455,7 @@ fn zeroing_ahead_never_meets_the_writer() {
             let store = &store;
             scope.spawn(move || {
                 let body = vec![queue_id as u8 + 1; 7_000];
-                let messages = [Message {
+                let messages = [TestMessage {
                     body: &body,
                     ..Default::default()
                 }; 8];
@@ -473,27 +473,27 @@ fn zeroing_ahead_never_meets_the_writer() {
     // Force recovery to read and check all messages.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(config);
-    assert_eq!(store.runtime_figures().recovered_records, 4_000);
+    assert_eq!(store.stats().recovered_records, 4_000);
     for queue_id in 0..2 {
         assert_eq!(store.max_offset("t", queue_id), 2_000);
     }
 }
 
 /// A clock whose wall time and monotonic time can be changed separately.
-struct SetClock {
+struct ManualClock {
     wall: AtomicI64,
     monotonic: AtomicI64,
     rounds: AtomicU64,
 }
 
-impl SetClock {
+impl ManualClock {
     fn pass(&self, ms: i64) {
         self.wall.fetch_add(ms, Ordering::SeqCst);
         self.monotonic.fetch_add(ms, Ordering::SeqCst);
     }
 }
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn now_ms(&self) -> i64 {
         self.wall.load(Ordering::SeqCst)
     }
@@ -511,7 +511,7 @@ impl Clock for SetClock {
 fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     const HOUR: i64 = 3_600_000;
     let dir = tempfile::tempdir().unwrap();
-    let clock = Arc::new(SetClock {
+    let clock = Arc::new(ManualClock {
         // Later than the real clock, which sets the files' times.
         wall: AtomicI64::new(SystemClock.now_ms() + HOUR / 2),
         monotonic: AtomicI64::new(0),
@@ -519,7 +519,7 @@ fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     });
     let mut config = small(dir.path());
     config.file_reserved_hours = 1;
-    let store = Store::open(config, Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
+    let store = MessageStore::open(config, Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
     for _ in 0..40 {
         put(&store, "t", 0, &[b'x'; 1000]);
     }

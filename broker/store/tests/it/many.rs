@@ -30,9 +30,9 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
             let bodies: Vec<[u8; 8]> = (0..BATCH)
                 .map(|i| (round * BATCH + i).to_be_bytes())
                 .collect();
-            let messages: Vec<Message<'_>> = bodies
+            let messages: Vec<TestMessage<'_>> = bodies
                 .iter()
-                .map(|body| Message {
+                .map(|body| TestMessage {
                     body,
                     ..Default::default()
                 })
@@ -47,7 +47,7 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     let began = Instant::now();
     let store = open(config);
     println!("opened in {:?}", began.elapsed());
-    let figures = store.runtime_figures();
+    let figures = store.stats();
     assert_eq!(figures.queues, (TOPICS * QUEUES) as usize);
     for n in 0..TOPICS * QUEUES {
         let max = store.max_offset(&format!("t{}", n / QUEUES), n % QUEUES);

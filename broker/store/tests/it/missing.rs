@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use store::{Boundary, Error, GetStatus, RealDisk, Store};
+use store::{BoundaryType, GetMessageStatus, MessageStore, RealDisk, StoreError};
 
 use crate::common::*;
 
@@ -19,10 +19,10 @@ fn message(n: usize) -> String {
 }
 
 /// Start and end of each record in the log, by queue offset.
-type Places = Vec<(u64, u64)>;
+type RecordRanges = Vec<(u64, u64)>;
 
 /// Creates a store with at least eight log files and 14 queue files, then stops or kills it.
-fn filled(clean: bool) -> (tempfile::TempDir, Places) {
+fn filled(clean: bool) -> (tempfile::TempDir, RecordRanges) {
     let dir = tempfile::tempdir().unwrap();
     let clock = TestClock::at(START_MS);
     let store = open_at(small(dir.path()), clock.clone());
@@ -32,7 +32,7 @@ fn filled(clean: bool) -> (tempfile::TempDir, Places) {
             let appended = put(&store, "t", 0, message(n).as_bytes());
             (appended.phy_offset, appended.end)
         })
-        .collect::<Places>();
+        .collect::<RecordRanges>();
     assert!(places[COUNT - 1].1 > 7 * SEGMENT);
     if clean {
         store.shutdown();
@@ -41,7 +41,7 @@ fn filled(clean: bool) -> (tempfile::TempDir, Places) {
     (dir, places)
 }
 
-fn reopen(root: &Path) -> Arc<Store> {
+fn reopen(root: &Path) -> Arc<MessageStore> {
     open_at(small(root), TestClock::at(START_MS + 1000 * COUNT as i64))
 }
 
@@ -50,12 +50,12 @@ fn log_file(root: &Path, nth: u64) -> PathBuf {
 }
 
 /// Offset for reading from a given second. One message is stored per second.
-fn offset_of_second(store: &Store, second: usize) -> i64 {
-    store.offset_by_time("t", 0, START_MS + 1000 * second as i64, Boundary::Lower)
+fn offset_of_second(store: &MessageStore, second: usize) -> i64 {
+    store.offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
 }
 
 /// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in the answers.
-fn consume(store: &Store, mut offset: i64) -> Vec<usize> {
+fn consume(store: &MessageStore, mut offset: i64) -> Vec<usize> {
     let mut seen = Vec::new();
     while offset < store.max_offset("t", 0) {
         let (result, bytes, _) = get(store, &request("t", 0, offset, 32));
@@ -65,14 +65,14 @@ fn consume(store: &Store, mut offset: i64) -> Vec<usize> {
             seen.push(n);
         }
         assert!(result.next_begin_offset > offset, "{result:?}");
-        assert_ne!(result.status, GetStatus::ServiceNotAvailable);
+        assert_ne!(result.status, GetMessageStatus::ServiceNotAvailable);
         offset = result.next_begin_offset;
     }
     seen
 }
 
 /// Checks that all messages except the lost ones can be read, and that new messages can be added.
-fn check(root: &Path, places: &Places, is_lost: impl Fn(u64, u64) -> bool, what: &str) {
+fn check(root: &Path, places: &RecordRanges, is_lost: impl Fn(u64, u64) -> bool, what: &str) {
     let left: Vec<usize> = (0..COUNT)
         .filter(|n| !is_lost(places[*n].0, places[*n].1))
         .collect();
@@ -209,7 +209,7 @@ fn without_its_last_files_the_log_goes_on_where_it_ends() {
             .count();
         let store = reopen(dir.path());
         // If the store was killed immediately, it had not saved the log's end yet, so the loss cannot be detected.
-        assert!(!clean || store.last_stop() == store::LastStop::PowerLost);
+        assert!(!clean || store.last_shutdown() == store::LastShutdown::PowerLost);
         assert_eq!(consume(&store, 0), Vec::from_iter(0..left));
         let next = put(&store, "t", 0, message(left).as_bytes());
         assert_eq!(next.queue_offset, left as i64);
@@ -352,7 +352,7 @@ fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
         let mut config = small(dir.path());
         let folder = dir.path().join("dledger-n0");
         config.commit_log_path = Some(folder.clone());
-        config.frames = Some(store::FrameConfig::default());
+        config.frames = Some(store::RaftLogConfig::default());
         fs::create_dir_all(&folder).unwrap();
         for (nth, length) in [(0, Some(SEGMENT)), (1, second), (2, Some(SEGMENT))] {
             if let Some(length) = length {
@@ -362,7 +362,7 @@ fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
         }
         for _ in 0..2 {
             let opened = try_open(config.clone(), TestClock::at(0), Arc::new(RealDisk));
-            let Err(Error::Damaged(text)) = opened else {
+            let Err(StoreError::Damaged(text)) = opened else {
                 panic!("it starts");
             };
             assert!(text.contains(sentence), "{text}");

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use store::{Clock, Store, StoreConfig};
+use store::{Clock, MessageStore, StoreConfig};
 
 use crate::common::*;
 
 #[derive(Clone, Debug)]
-enum Op {
+enum StoreOp {
     /// Body sizes of the messages in one batch.
     Append {
         queue_id: i32,
@@ -49,24 +49,24 @@ const SEGMENT: u64 = 16 << 10;
 /// Where the file `flushed` contains the position: after the magic and the boot id.
 const FLUSHED_AT: usize = 24;
 
-fn op() -> impl Strategy<Value = Op> {
+fn op() -> impl Strategy<Value = StoreOp> {
     prop_oneof![
         20 => (0..4i32, prop::collection::vec(0..3000usize, 1..6), any::<bool>())
-            .prop_map(|(queue_id, sizes, keys)| Op::Append { queue_id, sizes, keys }),
-        3 => Just(Op::Flush),
-        2 => Just(Op::Stop),
-        3 => Just(Op::Kill),
+            .prop_map(|(queue_id, sizes, keys)| StoreOp::Append { queue_id, sizes, keys }),
+        3 => Just(StoreOp::Flush),
+        2 => Just(StoreOp::Stop),
+        3 => Just(StoreOp::Kill),
         4 => (any::<u32>(), prop::option::of(any::<u16>()), any::<u64>())
-            .prop_map(|(point, hole, seed)| Op::PowerCut { point, hole, seed }),
-        1 => Just(Op::LoseQueues),
-        1 => Just(Op::LoseIndex),
-        2 => any::<usize>().prop_map(|nth| Op::LoseFile { nth }),
-        2 => Just(Op::Expire),
-        2 => (0..12usize).prop_map(|back| Op::Truncate { back }),
+            .prop_map(|(point, hole, seed)| StoreOp::PowerCut { point, hole, seed }),
+        1 => Just(StoreOp::LoseQueues),
+        1 => Just(StoreOp::LoseIndex),
+        2 => any::<usize>().prop_map(|nth| StoreOp::LoseFile { nth }),
+        2 => Just(StoreOp::Expire),
+        2 => (0..12usize).prop_map(|back| StoreOp::Truncate { back }),
     ]
 }
 
-struct Known {
+struct ModelMessage {
     queue_id: i32,
     queue_offset: i64,
     body: Vec<u8>,
@@ -81,10 +81,10 @@ fn marked(root: &Path) -> u64 {
 }
 
 /// `floors` are the lowest offsets at which the queues may continue after all their messages were deleted.
-fn check(store: &Store, model: &[Known], floors: [i64; 4]) {
+fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     store.check_invariants();
     assert_eq!(store.written(), store.appended());
-    let mut queues: BTreeMap<i32, Vec<&Known>> = BTreeMap::new();
+    let mut queues: BTreeMap<i32, Vec<&ModelMessage>> = BTreeMap::new();
     for known in model {
         queues.entry(known.queue_id).or_default().push(known);
     }
@@ -156,7 +156,7 @@ fn lose(
     root: &Path,
     flushed: u64,
     queues_synced: &mut u64,
-    model: &[Known],
+    model: &[ModelMessage],
     point: u32,
     hole: Option<u16>,
     mut seed: u64,
@@ -188,7 +188,7 @@ fn lose(
         }
         fs::write(path, bytes).unwrap();
     }
-    let lost: Vec<&Known> = model.iter().filter(|k| k.phy_offset >= flushed).collect();
+    let lost: Vec<&ModelMessage> = model.iter().filter(|k| k.phy_offset >= flushed).collect();
     let Some(first) = (!lost.is_empty()).then(|| lost[point as usize % lost.len()]) else {
         return u64::MAX;
     };
@@ -214,7 +214,7 @@ fn lose(
     damaged
 }
 
-fn run(ops: Vec<Op>) {
+fn run(ops: Vec<StoreOp>) {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
     // Much later than the files' times, so that all files are expired.
@@ -226,18 +226,18 @@ fn run(ops: Vec<Op>) {
     config.delete_commit_log_files_interval = Duration::ZERO;
     let small = |_: &Path| config.clone();
     let mut store = open_at(small(root), clock.clone());
-    let mut model: Vec<Known> = Vec::new();
+    let mut model: Vec<ModelMessage> = Vec::new();
     let (mut count, mut durable, mut queues_synced) = (0u32, 0, 0);
     let mut floors = [0; 4];
     for op in ops {
         // Recovery compares timestamps, so they must differ.
         clock.set(clock.now_ms() + 2_000);
-        let stop = |store: Arc<Store>| {
+        let stop = |store: Arc<MessageStore>| {
             store.shutdown();
             crash(store);
         };
         match op {
-            Op::Append {
+            StoreOp::Append {
                 queue_id,
                 sizes,
                 keys,
@@ -256,9 +256,9 @@ fn run(ops: Vec<Op>) {
                         )
                     })
                     .collect();
-                let messages: Vec<Message<'_>> = new
+                let messages: Vec<TestMessage<'_>> = new
                     .iter()
-                    .map(|(body, key)| Message {
+                    .map(|(body, key)| TestMessage {
                         body,
                         key,
                         ..Default::default()
@@ -268,7 +268,7 @@ fn run(ops: Vec<Op>) {
                 store.drive();
                 for ((body, key), record) in new.into_iter().zip(&appended.records) {
                     let end = record.phy_offset + u64::from(record.size);
-                    model.push(Known {
+                    model.push(ModelMessage {
                         queue_id,
                         queue_offset: record.queue_offset,
                         body,
@@ -278,16 +278,16 @@ fn run(ops: Vec<Op>) {
                     });
                 }
             }
-            Op::Flush => assert!(store.wait_flushed(store.written(), Duration::from_secs(20))),
-            Op::Stop => {
+            StoreOp::Flush => assert!(store.wait_flushed(store.written(), Duration::from_secs(20))),
+            StoreOp::Stop => {
                 stop(store);
                 store = open_at(small(root), clock.clone());
             }
-            Op::Kill => {
+            StoreOp::Kill => {
                 crash(store);
                 store = open_at(small(root), clock.clone());
             }
-            Op::PowerCut { point, hole, seed } => {
+            StoreOp::PowerCut { point, hole, seed } => {
                 // After a kill `flushed` can start lower, but what was synced before is still on disk.
                 durable = durable.max(store.flushed());
                 crash(store);
@@ -301,19 +301,19 @@ fn run(ops: Vec<Op>) {
                 assert!(model.len() >= flushed_records);
                 store = open_at(small(root), clock.clone());
             }
-            Op::LoseQueues => {
+            StoreOp::LoseQueues => {
                 crash(store);
                 let _ = fs::remove_dir_all(root.join("consumequeue"));
                 queues_synced = 0;
                 floors = [0; 4];
                 store = open_at(small(root), clock.clone());
             }
-            Op::LoseIndex => {
+            StoreOp::LoseIndex => {
                 stop(store);
                 fs::remove_dir_all(root.join("index")).unwrap();
                 store = open_at(small(root), clock.clone());
             }
-            Op::LoseFile { nth } => {
+            StoreOp::LoseFile { nth } => {
                 stop(store);
                 let mut all = Vec::new();
                 files(&root.join("consumequeue"), &mut all);
@@ -326,7 +326,7 @@ fn run(ops: Vec<Op>) {
                 floors = [0; 4];
                 store = open_at(small(root), clock.clone());
             }
-            Op::Expire => {
+            StoreOp::Expire => {
                 assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
                 let end = store.written();
                 store.reconfigure(&StoreConfig {
@@ -336,7 +336,7 @@ fn run(ops: Vec<Op>) {
                 // The newest file with messages must stay, even if the next file exists already.
                 wait(|| store.min_phy_offset() == end - end % SEGMENT);
                 // The queues are updated a little later.
-                let gone = |k: &Known| k.phy_offset < store.min_phy_offset();
+                let gone = |k: &ModelMessage| k.phy_offset < store.min_phy_offset();
                 wait(|| {
                     (0..4).all(|queue_id| {
                         let mut known = model.iter().filter(|k| k.queue_id == queue_id);
@@ -352,7 +352,7 @@ fn run(ops: Vec<Op>) {
                 queues_synced = queues_synced.max(store.min_phy_offset());
                 store.reconfigure(&config);
             }
-            Op::Truncate { back } => {
+            StoreOp::Truncate { back } => {
                 let keep = model.len().saturating_sub(back);
                 let position = match keep {
                     0 => store.min_phy_offset(),
@@ -391,8 +391,8 @@ proptest! {
     }
 }
 
-fn append_to(queue_id: i32, sizes: &[usize], keys: bool) -> Op {
-    Op::Append {
+fn append_to(queue_id: i32, sizes: &[usize], keys: bool) -> StoreOp {
+    StoreOp::Append {
         queue_id,
         sizes: sizes.to_vec(),
         keys,
@@ -405,16 +405,16 @@ fn a_power_cut_after_retention_took_all_of_a_queue() {
         append_to(3, &[0, 0, 1940, 2800], false),
         append_to(3, &[1628], true),
         append_to(0, &[1807, 725, 2524, 1920, 2064], true),
-        Op::Expire,
-        Op::Truncate { back: 0 },
-        Op::PowerCut {
+        StoreOp::Expire,
+        StoreOp::Truncate { back: 0 },
+        StoreOp::PowerCut {
             point: 4_452_903,
             hole: Some(31_086),
             seed: 6_111_887_650_530_751_078,
         },
         append_to(3, &[895], true),
         append_to(3, &[422], false),
-        Op::Stop,
+        StoreOp::Stop,
     ]);
 }
 
@@ -427,10 +427,10 @@ fn a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
             append_to(1, &[0], false),
             append_to(0, &[2228, 2245, 1636, 206], false),
             append_to(1, &[2617, 2738, 1580, 2299], false),
-            Op::Flush,
-            Op::LoseFile { nth },
-            Op::Expire,
-            Op::PowerCut {
+            StoreOp::Flush,
+            StoreOp::LoseFile { nth },
+            StoreOp::Expire,
+            StoreOp::PowerCut {
                 point: 3_374_106_150,
                 hole: None,
                 seed: 16_973_193_399_836_351_651,
@@ -448,10 +448,10 @@ fn a_power_cut_after_a_truncation() {
         append(&[0], true),
         append(&[0, 0, 0, 0, 0, 0], false),
         append(&[0, 803, 0], true),
-        Op::Truncate { back: 9 },
+        StoreOp::Truncate { back: 9 },
         append(&[461], false),
-        Op::Stop,
-        Op::PowerCut {
+        StoreOp::Stop,
+        StoreOp::PowerCut {
             point: 0,
             hole: None,
             seed: 1,

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use store::{Disk, FlushDiskType, LastStop, RealDisk, Store, StoreConfig};
+use store::{Disk, FlushDiskType, LastShutdown, MessageStore, RealDisk, StoreConfig};
 
 use crate::common::*;
 
@@ -26,21 +26,21 @@ pub(crate) struct TornDisk {
     pub(crate) fails: AtomicBool,
     /// Inode numbers of files and folders that were synced individually.
     synced: Mutex<HashSet<u64>>,
-    files: Mutex<HashMap<u64, Cached>>,
+    files: Mutex<HashMap<u64, CachedFile>>,
 }
 
-struct Cached {
+struct CachedFile {
     file: File,
-    pages: BTreeMap<u64, Page>,
+    pages: BTreeMap<u64, CachedPage>,
 }
 
-struct Page {
+struct CachedPage {
     on_disk: Vec<u8>,
     dirty: bool,
     spoiled: bool,
 }
 
-impl Cached {
+impl CachedFile {
     fn sync(&mut self, fails: bool) {
         for page in self.pages.values_mut().filter(|page| page.dirty) {
             page.spoiled |= fails;
@@ -77,7 +77,7 @@ impl Disk for TornDisk {
         let mut files = self.files.lock();
         let cached = files
             .entry(file.metadata()?.ino())
-            .or_insert_with(|| Cached {
+            .or_insert_with(|| CachedFile {
                 file: file.try_clone().unwrap(),
                 pages: BTreeMap::new(),
             });
@@ -89,7 +89,7 @@ impl Disk for TornDisk {
                 let left = file.metadata().unwrap().len().saturating_sub(page * PAGE);
                 bytes.truncate(left as usize);
                 file.read_exact_at(&mut bytes, page * PAGE).unwrap();
-                Page {
+                CachedPage {
                     on_disk: bytes,
                     dirty: true,
                     spoiled: false,
@@ -109,12 +109,12 @@ impl Disk for TornDisk {
         self.done()
     }
 
-    fn let_go(&self, file: &File, at: u64, len: u64) {
+    fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
         let mut files = self.files.lock();
         let Some(cached) = files.get_mut(&file.metadata().unwrap().ino()) else {
             return;
         };
-        let Cached { file, pages } = cached;
+        let CachedFile { file, pages } = cached;
         pages.retain(|page, known| {
             let goes = !known.dirty && (at..at + len).contains(&(page * PAGE));
             if goes {
@@ -124,7 +124,7 @@ impl Disk for TornDisk {
         });
     }
 
-    fn sync_everything(&self, _folder: &File) -> Option<io::Result<()>> {
+    fn sync_file_system(&self, _folder: &File) -> Option<io::Result<()>> {
         let mut files = self.files.lock();
         let fails = self.done().is_err();
         files.values_mut().for_each(|cached| cached.sync(fails));
@@ -132,7 +132,7 @@ impl Disk for TornDisk {
     }
 }
 
-fn open_on(disk: &Arc<TornDisk>, config: StoreConfig) -> Arc<Store> {
+fn open_on(disk: &Arc<TornDisk>, config: StoreConfig) -> Arc<MessageStore> {
     try_open(config, TestClock::at(1_700_000_000_000), disk.clone()).unwrap()
 }
 
@@ -172,7 +172,7 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, config(dir.path()));
     // With ASYNC_FLUSH, producers may have got an answer for data that is now lost, so this must count as a power loss.
-    assert_eq!(store.last_stop(), LastStop::PowerLost);
+    assert_eq!(store.last_shutdown(), LastShutdown::PowerLost);
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
     assert!(store.wait_flushed(torn.end, LIMIT));
     crash(store);
@@ -197,12 +197,12 @@ fn what_the_last_life_did_not_see_synced_is_written_once_more() {
     crash(store);
     disk.fails.store(true, Ordering::SeqCst);
     assert!(
-        disk.sync_everything(&File::open(dir.path()).unwrap())
+        disk.sync_file_system(&File::open(dir.path()).unwrap())
             .is_some()
     );
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, slow);
-    assert_eq!(store.last_stop(), LastStop::Killed);
+    assert_eq!(store.last_shutdown(), LastShutdown::Killed);
     assert!(store.wait_flushed(torn.end, LIMIT));
     crash(store);
     disk.power_cut();
@@ -229,11 +229,11 @@ fn a_failed_sync_is_forgotten_once_a_restart_has_settled_it() {
     store.shutdown();
     drop(store);
     let store = open_on(&disk, config(dir.path()));
-    assert_eq!(store.last_stop(), LastStop::Clean);
+    assert_eq!(store.last_shutdown(), LastShutdown::Clean);
     crash(store);
     assert_eq!(
-        open_on(&disk, config(dir.path())).last_stop(),
-        LastStop::Killed
+        open_on(&disk, config(dir.path())).last_shutdown(),
+        LastShutdown::Killed
     );
 }
 
@@ -290,7 +290,7 @@ fn units_behind_a_gap_never_come_back() {
     };
     let root = dir.path();
     let store = open(config.clone());
-    let put_one = |store: &Store| put(store, "q", 3, &[1; 100]).phy_offset;
+    let put_one = |store: &MessageStore| put(store, "q", 3, &[1; 100]).phy_offset;
     put_one(&store);
     put_one(&store);
     store.shutdown();

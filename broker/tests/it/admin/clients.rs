@@ -1,12 +1,12 @@
 use protocol::body::MessageModel;
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use super::support::{Rig, assert_recorded_shape, consumer, producer, recorded, value};
-use crate::support::{PATIENCE, until};
+use super::support::{TestCluster, assert_recorded_shape, consumer, producer, recorded, value};
+use crate::support::{TIMEOUT, until};
 
 #[tokio::test]
 async fn members_learn_of_each_other_and_of_a_lost_connection() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let (first, second) = (rig.client(), rig.client());
     let empty = first
         .call(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")])
@@ -72,7 +72,7 @@ async fn members_learn_of_each_other_and_of_a_lost_connection() {
 
 #[tokio::test]
 async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
-    let rig = Rig::start_with(|config| config.auto_create_subscription_group = false).await;
+    let rig = TestCluster::start_with(|config| config.auto_create_subscription_group = false).await;
     let body = r#"{"clientID":"c","consumerDataSet":[{"groupName":"G","consumeType":"SOMETHING_NEW","messageModel":"ELSE","consumeFromWhere":"NOWHERE","subscriptionDataSet":[{"topic":"T","subString":"*","newField":{}}],"unitMode":false}],"producerDataSet":null,"heartbeatFingerprint":7,"withoutSub":false,"more":[1]}"#;
     let answer = rig.admin.with_body(code::HEART_BEAT, body).await;
     assert_eq!(
@@ -89,7 +89,7 @@ async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
 
 #[tokio::test]
 async fn broadcasting_members_are_not_told() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let (first, second) = (rig.client(), rig.client());
     let mut heartbeat = consumer("c1", "B", &["T"]);
     heartbeat.consumer_data_set[0].message_model = MessageModel::Broadcasting;
@@ -111,7 +111,7 @@ async fn broadcasting_members_are_not_told() {
 
 #[tokio::test]
 async fn connections_are_listed_in_the_recorded_shapes() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let (one, two) = (rig.client(), rig.client());
     one.heartbeat(&consumer("c1", "G", &["T", "%RETRY%G"]))
         .await;
@@ -194,7 +194,7 @@ async fn connections_are_listed_in_the_recorded_shapes() {
 
 #[tokio::test]
 async fn relays_carry_the_clients_answer_back() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     let (id, _) = rig.admin.produce("T", 0, "hello", "TAGS\u{1}A\u{2}").await;
     let member = rig.client();
@@ -271,7 +271,7 @@ async fn relays_carry_the_clients_answer_back() {
 
 #[tokio::test]
 async fn requests_in_hand_have_a_bound_of_memory() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let silent = rig.client();
     silent.answers(|_| None);
     silent.heartbeat(&consumer("c1", "G", &["T"])).await;
@@ -286,7 +286,7 @@ async fn requests_in_hand_have_a_bound_of_memory() {
     let mut answers = tokio::task::JoinSet::new();
     for _ in 0..6 {
         let (caller, address, large) = (rig.client().remoting, address.clone(), large.clone());
-        answers.spawn(async move { caller.invoke(&address, large, PATIENCE).await });
+        answers.spawn(async move { caller.invoke(&address, large, TIMEOUT).await });
     }
     for _ in 0..2 {
         let refused = answers.join_next().await.unwrap().unwrap().unwrap();
@@ -298,7 +298,7 @@ async fn requests_in_hand_have_a_bound_of_memory() {
 
 #[tokio::test]
 async fn queue_locks_belong_to_one_client() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let lock = |client: &str| {
         format!(
             r#"{{"consumerGroup":"G","clientId":"{client}","mqSet":[{{"topic":"T","brokerName":"broker-a","queueId":1}}]}}"#
@@ -324,7 +324,7 @@ async fn queue_locks_belong_to_one_client() {
 
 #[tokio::test]
 async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
-    let rig = Rig::start_with(|config| config.enable_property_filter = false).await;
+    let rig = TestCluster::start_with(|config| config.enable_property_filter = false).await;
     let check = |kind: &str| {
         format!(
             r#"{{"clientId":"c","group":"G","subscriptionData":{{"topic":"T","subString":"n > 3","expressionType":"{kind}"}}}}"#
@@ -349,7 +349,7 @@ async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
 /// The C++ client sends enums as numbers and numbers as text, in heartbeats and in locks of ordered consumers.
 #[tokio::test]
 async fn the_cpp_clients_json_is_understood() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let client = rig.client();
     let heartbeat = r#"{"clientID":"c1","consumerDataSet":[{"consumeFromWhere":4,"consumeType":1,"groupName":"G","messageModel":1,
         "subscriptionDataSet":[{"subString":"*","subVersion":"1797537553252","topic":"%RETRY%G"},{"subString":"*","subVersion":"1797537553252","topic":"T"}]}]}"#;

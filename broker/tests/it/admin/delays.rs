@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use protocol::message::RecordView;
 use protocol::request_code as code;
 
-use super::support::{Rig, SetClock, property};
+use super::support::{AdjustableClock, TestCluster, property};
 use crate::support::until;
 
 fn now_ms() -> i64 {
@@ -25,7 +25,7 @@ fn position(id: &str) -> String {
 
 #[tokio::test]
 async fn a_delayed_message_arrives_on_time_and_unchanged() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     let properties = "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}u\u{2}DELAY\u{1}1\u{2}";
@@ -73,7 +73,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
 
 #[tokio::test]
 async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 4).await;
     rig.admin.create_group("G").await;
     for delay in ["DELAY\u{1}1\u{2}", "TIMER_DELAY_MS\u{1}1000\u{2}"] {
@@ -89,7 +89,8 @@ async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
 
 #[tokio::test]
 async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
-    let rig = Rig::start_with(|config| config.message_delay_level = "1s 2s".to_owned()).await;
+    let rig =
+        TestCluster::start_with(|config| config.message_delay_level = "1s 2s".to_owned()).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
@@ -99,7 +100,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
         .produce("T", 0, "second", "DELAY\u{1}9\u{2}")
         .await;
     let folder = rig.stop().await;
-    let rig = Rig::start_in(folder, |config| {
+    let rig = TestCluster::start_in(folder, |config| {
         config.message_delay_level = "1s 2s".to_owned()
     })
     .await;
@@ -121,7 +122,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
 
 #[tokio::test]
 async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     let (id, _) = rig
@@ -198,8 +199,8 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
 #[tokio::test]
 async fn a_clock_that_is_set_holds_no_delayed_message() {
     const HOUR: Duration = Duration::from_secs(3_600);
-    let clock = Arc::new(SetClock::default());
-    let rig = Rig::start_with_clock(Arc::clone(&clock), |config| {
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |config| {
         config.message_delay_level = "2s 2h".to_owned();
     })
     .await;

@@ -13,13 +13,13 @@ use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;
-use crate::support::{PATIENCE, metric, until};
+use crate::support::{TIMEOUT, metric, until};
 
 const OVER_THE_BOUND: &str = "[PC_SYNCHRONIZED]broker busy, start flow control for a while";
 
 /// File operations that the test can make fail or hang.
 #[derive(Default)]
-struct Trouble {
+struct FaultyDisk {
     /// Error number of writes; 0 for none.
     write: AtomicI32,
     /// Error number of syncs; 0 for none, -1: they do not return.
@@ -30,7 +30,7 @@ const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-impl Disk for Trouble {
+impl Disk for FaultyDisk {
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         match self.write.load(Ordering::SeqCst) {
             0 => RealDisk.write_at(file, buffers, position),
@@ -67,7 +67,7 @@ fn message_of(body: Vec<u8>) -> RemotingCommand {
     request(code::SEND_MESSAGE_V2, &fields).with_body(body)
 }
 
-async fn send(client: &Client, body: &str) -> RemotingCommand {
+async fn send(client: &RecordingClient, body: &str) -> RemotingCommand {
     client.send(message_of(body.into())).await
 }
 
@@ -97,7 +97,7 @@ fn free_port() -> i32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_reads_much_from_disk_is_slowed_down() {
-    let rig = Rig::start_with(|config| {
+    let rig = TestCluster::start_with(|config| {
         // The ring in memory holds at least four of the largest messages.
         config.max_message_size = 64 << 10;
         config.access_message_in_memory_max_ratio = 0;
@@ -117,7 +117,7 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     admin.heartbeat(&push).await;
     // The limit is for 5 s, so on a slow machine more than two pulls may be needed.
     let pull_until = async |group: &str, reached: &dyn Fn(&RemotingCommand) -> bool| {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let answer = admin.pull(group, "T", 0, 0).await;
             if reached(&answer) {
@@ -164,13 +164,13 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers() {
     for failing_sync in [true, false] {
-        let disk = Arc::new(Trouble::default());
+        let disk = Arc::new(FaultyDisk::default());
         let port = free_port();
         let change = |config: &mut broker::BrokerConfig| {
             config.flush_disk_type = FlushDiskType::SyncFlush;
             config.http_port = port.try_into().unwrap();
         };
-        let rig = Rig::start_on_disk(disk.clone(), change).await;
+        let rig = TestCluster::start_on_disk(disk.clone(), change).await;
         let good = send(&rig.admin, "good").await;
         assert_eq!(good.code, response_code::SUCCESS, "{:?}", good.remark);
         let metrics = probe(port, "/metrics").await;
@@ -230,7 +230,7 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
 
         disk.write.store(0, Ordering::SeqCst);
         disk.sync.store(0, Ordering::SeqCst);
-        let rig = Rig::start_in(rig.stop().await, change).await;
+        let rig = TestCluster::start_in(rig.stop().await, change).await;
         let next = send(&rig.admin, "next").await;
         assert_eq!(next.code, response_code::SUCCESS, "{:?}", next.remark);
         let found = bodies(&rig.admin.pull("G", "T", 0, 0).await);
@@ -242,8 +242,8 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() {
-    let disk = Arc::new(Trouble::default());
-    let rig = Rig::start_on_disk(disk.clone(), |_| {}).await;
+    let disk = Arc::new(FaultyDisk::default());
+    let rig = TestCluster::start_on_disk(disk.clone(), |_| {}).await;
     assert_eq!(
         send(&rig.admin, "before").await.code,
         response_code::SUCCESS
@@ -284,8 +284,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
     const BODY: usize = 16 << 10;
     const PER_CONNECTION: usize = 256 << 10;
     const IN_ALL: usize = 1 << 20;
-    let disk = Arc::new(Trouble::default());
-    let rig = Rig::start_on_disk(disk.clone(), |config| {
+    let disk = Arc::new(FaultyDisk::default());
+    let rig = TestCluster::start_on_disk(disk.clone(), |config| {
         config.flush_disk_type = FlushDiskType::SyncFlush;
         config.max_in_flight_bytes_per_connection = PER_CONNECTION as i64;
         config.max_in_flight_bytes = IN_ALL as i64;
@@ -298,7 +298,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
     let answers = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
     let mut sends = tokio::task::JoinSet::new();
     let mut clients = Vec::new();
-    let pile = |client: &Arc<Client>, sends: &mut tokio::task::JoinSet<()>| {
+    let pile = |client: &Arc<RecordingClient>, sends: &mut tokio::task::JoinSet<()>| {
         let answers = answers.clone();
         let client = client.clone();
         sends.spawn(async move {
@@ -368,7 +368,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
 async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     const OLD: usize = 400;
     // Messages are small; otherwise the ring in memory would have to hold four large ones.
-    let rig = Rig::start_with(|config| config.max_message_size = 64 << 10).await;
+    let rig = TestCluster::start_with(|config| config.max_message_size = 64 << 10).await;
     let mut sends = tokio::task::JoinSet::new();
     let sender = Arc::new(rig.client());
     for _ in 0..OLD {
@@ -432,7 +432,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     let folder = tempfile::tempdir().unwrap();
     // Half a day from now, so that it does not happen during the test.
     let delete_when = (u32::from(SystemClock.local_hour()) + 100 + 12) % 24;
-    let rig = Rig::start_ahead(folder, 100 * HOUR, |config| {
+    let rig = TestCluster::start_ahead(folder, 100 * HOUR, |config| {
         config.file_reserved_time = 99;
         config.delete_when = format!("{delete_when:02}");
         // Other files on this disk must not influence the test.
@@ -454,10 +454,10 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         rig.broker
             .state
             .store
-            .wait_flushed(rig.broker.state.store.written(), PATIENCE)
+            .wait_flushed(rig.broker.state.store.written(), TIMEOUT)
     );
     rig.admin.ok(code::DELETE_EXPIRED_COMMITLOG, &[]).await;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut first = 0;
     while first < MESSAGES as i64 / 2 {
         assert!(Instant::now() < deadline, "the minimum stays at {first}");
@@ -490,7 +490,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         .await;
     assert_eq!(oldest.ext("offset").unwrap().parse::<i64>().unwrap(), next);
     // The same after a restart.
-    let rig = Rig::start_in(rig.stop().await, |_| {}).await;
+    let rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
     let moved = rig.admin.pull("G", "T", 0, 0).await;
     assert_eq!(
         moved
@@ -505,7 +505,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
-    let rig = Rig::start_with(|config| config.max_long_polls = 2).await;
+    let rig = TestCluster::start_with(|config| config.max_long_polls = 2).await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
     let poll = || {
         let client = rig.client();

@@ -1,12 +1,12 @@
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use super::support::{Rig, assert_recorded_shape, consumer, recorded, value};
+use super::support::{TestCluster, assert_recorded_shape, consumer, recorded, value};
 
 const QUEUE: [(&str, &str); 3] = [("consumerGroup", "G"), ("topic", "T"), ("queueId", "0")];
 
 #[tokio::test]
 async fn a_new_group_starts_where_nothing_is_skipped() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     // The end of an empty queue is its beginning.
     assert_eq!(
@@ -38,7 +38,7 @@ async fn a_new_group_starts_where_nothing_is_skipped() {
 
 #[tokio::test]
 async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     let commit = |group, topic| {
         [
             ("consumerGroup", group),
@@ -75,7 +75,7 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
     let text =
         std::fs::read_to_string(folder.path().join("store/config/consumerOffset.json")).unwrap();
     assert!(text.contains(r#""T@G":{0:3}"#), "{text}");
-    let rig = Rig::start_in(folder, |_| {}).await;
+    let rig = TestCluster::start_in(folder, |_| {}).await;
     assert_eq!(
         rig.admin
             .ok(code::QUERY_CONSUMER_OFFSET, &QUEUE)
@@ -94,7 +94,7 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
 
 #[tokio::test]
 async fn progress_of_a_group_in_the_recorded_shapes() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     for body in ["a", "b", "c"] {
         rig.admin.produce("T", 0, body, "").await;
@@ -195,7 +195,7 @@ async fn progress_of_a_group_in_the_recorded_shapes() {
 
 #[tokio::test]
 async fn a_group_can_be_forbidden_to_read_a_topic() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     for topic in ["T", "U"] {
         rig.admin.create_topic(topic, 1).await;
     }
@@ -234,7 +234,7 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
 
 #[tokio::test]
 async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     for body in ["a", "b", "c"] {
@@ -329,7 +329,7 @@ async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
 
 #[tokio::test]
 async fn the_older_reset_goes_through_the_members() {
-    let rig = Rig::start_with(|config| config.use_server_side_reset_offset = false).await;
+    let rig = TestCluster::start_with(|config| config.use_server_side_reset_offset = false).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "a", "").await;
     let reset = [
@@ -385,7 +385,7 @@ async fn the_older_reset_goes_through_the_members() {
 
 #[tokio::test]
 async fn offsets_by_time_and_limits_of_a_queue() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 1).await;
     let at = |name, value| [("topic", "T"), ("queueId", "0"), (name, value)];
     assert_eq!(

@@ -4,26 +4,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use broker::{Broker, BrokerConfig, Settings};
+use broker::{Broker, BrokerConfig, BrokerSettings};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, json, request_code as code, response_code};
-use remoting::{ClientConfig, RemotingClient, Resolver};
+use remoting::{ClientConfig, HostResolver, RemotingClient};
 use serde_json::Value;
 use store::{Clock, SystemClock};
 use tempfile::TempDir;
 
-use crate::support::{PATIENCE, message, pull, small, until};
+use crate::support::{TIMEOUT, message, pull, small, until};
 
-pub(crate) struct Rig {
+pub(crate) struct TestCluster {
     pub(crate) broker: Arc<Broker>,
     pub(crate) folder: TempDir,
-    pub(crate) admin: Client,
+    pub(crate) admin: RecordingClient,
 }
 
-impl Rig {
+impl TestCluster {
     pub(crate) async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
@@ -59,12 +59,12 @@ impl Rig {
         let mut config = config_in(&folder);
         change(&mut config);
         let settings = config.validate().unwrap();
-        Self::start_on(folder, settings, Arc::new(Ahead(ahead))).await
+        Self::start_on(folder, settings, Arc::new(FixedOffsetClock(ahead))).await
     }
 
     /// Starts with a clock that the test can set.
     pub(crate) async fn start_with_clock(
-        clock: Arc<SetClock>,
+        clock: Arc<AdjustableClock>,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Self {
         Self::start_in_with_clock(tempfile::tempdir().unwrap(), clock, change).await
@@ -72,7 +72,7 @@ impl Rig {
 
     pub(crate) async fn start_in_with_clock(
         folder: TempDir,
-        clock: Arc<SetClock>,
+        clock: Arc<AdjustableClock>,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Self {
         let mut config = config_in(&folder);
@@ -80,7 +80,7 @@ impl Rig {
         Self::start_on(folder, config.validate().unwrap(), clock).await
     }
 
-    async fn start_as(folder: TempDir, settings: Settings) -> Self {
+    async fn start_as(folder: TempDir, settings: BrokerSettings) -> Self {
         Self::start_on(folder, settings, Arc::new(SystemClock)).await
     }
 
@@ -97,13 +97,13 @@ impl Rig {
         Self::of(broker.unwrap(), folder)
     }
 
-    async fn start_on(folder: TempDir, settings: Settings, clock: Arc<dyn Clock>) -> Self {
+    async fn start_on(folder: TempDir, settings: BrokerSettings, clock: Arc<dyn Clock>) -> Self {
         let broker = Broker::start_with_clock(settings, clock).await;
         Self::of(broker.unwrap(), folder)
     }
 
     fn of(broker: Arc<Broker>, folder: TempDir) -> Self {
-        let admin = Client::new(broker.state.node.listen_address());
+        let admin = RecordingClient::new(broker.state.node.listen_address());
         Self {
             broker,
             folder,
@@ -111,8 +111,8 @@ impl Rig {
         }
     }
 
-    pub(crate) fn client(&self) -> Client {
-        Client::new(self.broker.state.node.listen_address())
+    pub(crate) fn client(&self) -> RecordingClient {
+        RecordingClient::new(self.broker.state.node.listen_address())
     }
 
     /// Stops the broker in an orderly way and returns its folder.
@@ -133,9 +133,9 @@ fn config_in(folder: &TempDir) -> BrokerConfig {
     }
 }
 
-struct Ahead(Duration);
+struct FixedOffsetClock(Duration);
 
-impl Clock for Ahead {
+impl Clock for FixedOffsetClock {
     fn now_ms(&self) -> i64 {
         SystemClock.now_ms() + i64::try_from(self.0.as_millis()).unwrap()
     }
@@ -143,9 +143,9 @@ impl Clock for Ahead {
 
 /// The machine's clock, moved forward by this many milliseconds.
 #[derive(Default)]
-pub(crate) struct SetClock(AtomicI64);
+pub(crate) struct AdjustableClock(AtomicI64);
 
-impl SetClock {
+impl AdjustableClock {
     pub(crate) fn set_forward(&self, by: Duration) {
         let by = i64::try_from(by.as_millis()).unwrap();
         self.0.fetch_add(by, Ordering::SeqCst);
@@ -162,26 +162,26 @@ impl SetClock {
     }
 }
 
-impl Clock for SetClock {
+impl Clock for AdjustableClock {
     fn now_ms(&self) -> i64 {
         SystemClock.now_ms() + self.0.load(Ordering::SeqCst)
     }
 }
 
 /// A client with its own connection. It keeps the broker's requests and answers them with `answers`.
-pub(crate) struct Client {
+pub(crate) struct RecordingClient {
     pub(crate) remoting: RemotingClient,
     address: String,
     asked: Arc<Mutex<Vec<RemotingCommand>>>,
 }
 
-impl Client {
+impl RecordingClient {
     pub(crate) fn of(broker: &Broker) -> Self {
         Self::new(broker.state.node.listen_address())
     }
 
     pub(crate) fn new(address: SocketAddr) -> Self {
-        let resolver = Resolver::with_hosts_file("/dev/null");
+        let resolver = HostResolver::with_hosts_file("/dev/null");
         let remoting = RemotingClient::new(ClientConfig {
             resolver,
             ..ClientConfig::default()
@@ -227,7 +227,7 @@ impl Client {
 
     pub(crate) async fn send(&self, request: RemotingCommand) -> RemotingCommand {
         self.remoting
-            .invoke(&self.address, request, PATIENCE)
+            .invoke(&self.address, request, TIMEOUT)
             .await
             .unwrap()
     }
@@ -324,7 +324,7 @@ impl Client {
         queue_id: i32,
         offset: i64,
     ) -> Bytes {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let answer = self.pull(group, topic, queue_id, offset).await;
             if answer.code == response_code::SUCCESS && !answer.body.is_empty() {

@@ -11,7 +11,7 @@ use protocol::request_code as code;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::support::{Rig, property};
+use super::support::{TestCluster, property};
 use crate::support::until;
 
 /// The only message of this level was due two hours after it was sent.
@@ -41,7 +41,7 @@ async fn take_over(name: &str) {
     let files = &expected["config"];
     let root = folder.path().join(name);
     let in_place = root.display().to_string();
-    let rig = Rig::start_ahead(folder, BEYOND_THE_DELAY, |config| {
+    let rig = TestCluster::start_ahead(folder, BEYOND_THE_DELAY, |config| {
         config.store_path_root_dir = in_place;
     })
     .await;

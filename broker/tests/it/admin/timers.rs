@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use protocol::message::RecordView;
 use protocol::{json, request_code as code};
-use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimers};
+use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimerFiles};
 use tempfile::TempDir;
 
-use super::support::{Rig, SetClock, property};
+use super::support::{AdjustableClock, TestCluster, property};
 use crate::support::{message, until};
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -20,7 +20,7 @@ fn seconds(seconds: u64) -> String {
 }
 
 /// Bodies of everything in a queue, in order.
-async fn bodies(rig: &Rig, topic: &str, queue: i32) -> Vec<String> {
+async fn bodies(rig: &TestCluster, topic: &str, queue: i32) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
         let offset = i64::try_from(bodies.len()).unwrap();
@@ -34,17 +34,17 @@ async fn bodies(rig: &Rig, topic: &str, queue: i32) -> Vec<String> {
     }
 }
 
-fn delivered(rig: &Rig, topic: &str, queue: i32) -> i64 {
+fn delivered(rig: &TestCluster, topic: &str, queue: i32) -> i64 {
     rig.broker.state.store.max_offset(topic, queue)
 }
 
 /// Everything that was sent is in the index.
-async fn indexed(rig: &Rig) {
+async fn indexed(rig: &TestCluster) {
     done_until(rig, i64::MIN).await;
 }
 
 /// The same, and the broker has noted that everything before this time is delivered.
-async fn done_until(rig: &Rig, time: i64) {
+async fn done_until(rig: &TestCluster, time: i64) {
     until("the progress", || {
         let store = &rig.broker.state.store;
         let checkpoint = rig.broker.state.timers.encode_for_slaves().unwrap();
@@ -55,8 +55,8 @@ async fn done_until(rig: &Rig, time: i64) {
     .await;
 }
 
-async fn rig(clock: &Arc<SetClock>) -> Rig {
-    let rig = Rig::start_with_clock(Arc::clone(clock), |_| {}).await;
+async fn rig(clock: &Arc<AdjustableClock>) -> TestCluster {
+    let rig = TestCluster::start_with_clock(Arc::clone(clock), |_| {}).await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     rig
@@ -64,7 +64,7 @@ async fn rig(clock: &Arc<SetClock>) -> Rig {
 
 #[tokio::test]
 async fn a_message_arrives_when_its_time_has_come_and_not_before() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let at = clock.now_ms() + 7_200_500;
     for (body, properties) in [
@@ -118,7 +118,7 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
 
 #[tokio::test]
 async fn times_that_cannot_be_kept_are_refused() {
-    let rig = Rig::start_with(|config| config.timer_max_delay_sec = 60).await;
+    let rig = TestCluster::start_with(|config| config.timer_max_delay_sec = 60).await;
     for (properties, expected) in [
         (seconds(61), 13),
         (seconds(60), 0),
@@ -131,7 +131,7 @@ async fn times_that_cannot_be_kept_are_refused() {
     let to_wheel = message(store::TIMER_TOPIC, 0, 1, "", b"x");
     assert_eq!(rig.admin.send(to_wheel).await.code, 16);
     rig.stop().await;
-    let rig = Rig::start_with(|config| config.timer_wheel_enable = false).await;
+    let rig = TestCluster::start_with(|config| config.timer_wheel_enable = false).await;
     let answer = rig.admin.send(message("T", 0, 1, &seconds(5), b"x")).await;
     let remark = "accurate timer message is not enabled, timerWheelEnable is false";
     assert_eq!((answer.code, answer.remark.as_deref()), (1, Some(remark)));
@@ -143,7 +143,7 @@ async fn times_that_cannot_be_kept_are_refused() {
 
 #[tokio::test]
 async fn a_recalled_message_never_comes_and_the_others_do() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let mut handles = Vec::new();
     let at = clock.now_ms() + 3_600_000;
@@ -189,7 +189,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
 async fn no_message_is_missed_while_others_arrive() {
     const CLIENTS: i64 = 8;
     const MESSAGES: i64 = 250;
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let mut senders = tokio::task::JoinSet::new();
     for _ in 0..CLIENTS {
@@ -213,7 +213,7 @@ async fn no_message_is_missed_while_others_arrive() {
 }
 
 /// The folder of a running broker, as `kill -9` leaves it.
-fn as_killed(rig: &Rig) -> TempDir {
+fn as_killed(rig: &TestCluster) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     let copied = Command::new("cp")
         .args(["-r", "--sparse=always"])
@@ -227,7 +227,7 @@ fn as_killed(rig: &Rig) -> TempDir {
 
 #[tokio::test]
 async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     let now = clock.now_ms();
     for n in 0..200 {
@@ -242,7 +242,7 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
     let stopped = rig.stop().await;
     let all: Vec<String> = (0..200).map(|n| n.to_string()).collect();
     for folder in [killed, stopped] {
-        let rig = Rig::start_ahead(folder, 3 * HOUR, |_| {}).await;
+        let rig = TestCluster::start_ahead(folder, 3 * HOUR, |_| {}).await;
         until("the second hundred", || delivered(&rig, "T", 0) >= 200).await;
         indexed(&rig).await;
         assert_eq!(bodies(&rig, "T", 0).await, all);
@@ -252,7 +252,7 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
 
 #[tokio::test]
 async fn a_clock_that_was_ahead_lets_no_message_come_early() {
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "first", &seconds(60)).await;
     clock.set_forward(2 * HOUR);
@@ -265,7 +265,7 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
     clock.set_forward(HOUR + Duration::from_secs(2));
     until("the second", || delivered(&rig, "T", 0) == 2).await;
     let folder = rig.stop().await;
-    let rig = Rig::start_ahead(folder, 4 * HOUR, |_| {}).await;
+    let rig = TestCluster::start_ahead(folder, 4 * HOUR, |_| {}).await;
     indexed(&rig).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["first", "second"]);
     rig.stop().await;
@@ -273,8 +273,8 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
 
 #[tokio::test]
 async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
-    let clock = Arc::new(SetClock::default());
-    let rig = Rig::start_with_clock(Arc::clone(&clock), |config| {
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |config| {
         config.mapped_file_size_commit_log = 64 << 10;
         config.clean_resource_interval = 10;
     })
@@ -324,10 +324,10 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     let root = folder.path().join("store");
     // The clock stands so that twenty are overdue and the last one is not.
     const TWO_DAYS_LATER: i64 = 1_797_550_880_000 + 2 * 86_400_000;
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     clock.set(TWO_DAYS_LATER - SystemClock.now_ms());
-    let rig = Rig::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
-    let count = |rig: &Rig| {
+    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let count = |rig: &TestCluster| {
         (0..4)
             .map(|queue| delivered(rig, "timed", queue))
             .sum::<i64>()
@@ -343,7 +343,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
         1
     );
     // As the original reads them.
-    let upstream = UpstreamTimers::new(&root);
+    let upstream = UpstreamTimerFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
     let (left, _) = upstream
@@ -356,7 +356,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     assert_eq!(left, [(1_797_766_880_000, 7930)]);
 
     clock.set_forward(12 * HOUR);
-    let rig = Rig::start_in_with_clock(folder, clock, |_| {}).await;
+    let rig = TestCluster::start_in_with_clock(folder, clock, |_| {}).await;
     until("the last one", || count(&rig) == 26).await;
     indexed(&rig).await;
     assert_eq!(

@@ -9,7 +9,7 @@ use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
-use super::support::{Client, Rig, SetClock, producer, property, request};
+use super::support::{AdjustableClock, RecordingClient, TestCluster, producer, property, request};
 use super::takeover::unpack;
 use crate::ha::support::{level, points_at};
 use crate::support::{message, small, start, until};
@@ -21,12 +21,12 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The fields that identify a half message in requests.
 #[derive(Clone, Debug)]
-struct Half {
+struct HalfMessageRef {
     queue_offset: String,
     position: String,
 }
 
-impl Half {
+impl HalfMessageRef {
     fn of_send(answer: &RemotingCommand) -> Self {
         assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
         let id = answer.ext("msgId").unwrap();
@@ -45,16 +45,16 @@ impl Half {
     }
 }
 
-impl Client {
-    async fn prepare(&self, body: &str, more: &str) -> Half {
-        Half::of_send(&self.send(half_message(body, more)).await)
+impl RecordingClient {
+    async fn prepare(&self, body: &str, more: &str) -> HalfMessageRef {
+        HalfMessageRef::of_send(&self.send(half_message(body, more)).await)
     }
 
-    async fn end(&self, half: &Half, decision: &str) -> RemotingCommand {
+    async fn end(&self, half: &HalfMessageRef, decision: &str) -> RemotingCommand {
         self.send(end_request(half, decision)).await
     }
 
-    async fn ended(&self, half: &Half, decision: &str) {
+    async fn ended(&self, half: &HalfMessageRef, decision: &str) {
         let answer = self.end(half, decision).await;
         assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
         assert!(answer.ext_fields.is_empty());
@@ -88,7 +88,7 @@ fn half_message(body: &str, more: &str) -> RemotingCommand {
         .with_ext("g", SystemClock.now_ms().to_string())
 }
 
-fn end_request(half: &Half, decision: &str) -> RemotingCommand {
+fn end_request(half: &HalfMessageRef, decision: &str) -> RemotingCommand {
     let fields = [
         ("producerGroup", "P"),
         ("tranStateTableOffset", &half.queue_offset),
@@ -108,8 +108,8 @@ fn often(config: &mut BrokerConfig) {
     config.transaction_check_max = i32::MAX;
 }
 
-async fn rig(change: impl FnOnce(&mut BrokerConfig)) -> Rig {
-    let rig = Rig::start_with(change).await;
+async fn rig(change: impl FnOnce(&mut BrokerConfig)) -> TestCluster {
+    let rig = TestCluster::start_with(change).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     rig
@@ -121,7 +121,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     let admin = &rig.admin;
     let sent = admin.send(half_message("first", "")).await;
     assert_eq!(sent.ext("transactionId"), Some("Ufirst"));
-    let first = Half::of_send(&sent);
+    let first = HalfMessageRef::of_send(&sent);
     let second = admin.prepare("second", "").await;
     let third = admin.prepare("third", "").await;
     assert_eq!((&*first.queue_offset, &*third.queue_offset), ("0", "2"));
@@ -175,7 +175,7 @@ async fn decisions_about_another_message_are_refused_as_the_original_does() {
     let admin = &rig.admin;
     let half = admin.prepare("x", "").await;
     let (plain, _) = admin.produce("T", 0, "plain", "PGROUP\u{1}P\u{2}").await;
-    let other = |queue_offset: &str, position: &str| Half {
+    let other = |queue_offset: &str, position: &str| HalfMessageRef {
         queue_offset: queue_offset.to_owned(),
         position: position.to_owned(),
     };
@@ -238,14 +238,14 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
         );
         let times = property(&record, "TRANSACTION_CHECK_TIMES");
         assert_eq!(times, Some((at + 1).to_string()));
-        let half = Half::of_question(question);
+        let half = HalfMessageRef::of_question(question);
         assert_eq!(record.queue_offset.to_string(), half.queue_offset);
         assert_eq!(record.physical_offset.to_string(), half.position);
     }
     // Answers to an old and to a newer question, then the producer's own late decision.
     for half in [
-        Half::of_question(&questions[0]),
-        Half::of_question(&questions[1]),
+        HalfMessageRef::of_question(&questions[0]),
+        HalfMessageRef::of_question(&questions[1]),
         first.clone(),
     ] {
         admin.ended(&half, COMMIT).await;
@@ -260,8 +260,8 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
 
     // The decision must also be known after a restart.
     let folder = rig.stop().await;
-    let rig = Rig::start_in(folder, often).await;
-    for half in [Half::of_question(&questions[1]), first] {
+    let rig = TestCluster::start_in(folder, often).await;
+    for half in [HalfMessageRef::of_question(&questions[1]), first] {
         rig.admin.ended(&half, COMMIT).await;
     }
     assert_eq!(rig.admin.end_of("T").await, 1);
@@ -302,7 +302,7 @@ async fn open_half_messages_are_decided_after_a_restart() {
     rig.admin.prepare("asked", "").await;
     rig.admin.ended(&done, ROLLBACK).await;
     let folder = rig.stop().await;
-    let rig = Rig::start_in(folder, often).await;
+    let rig = TestCluster::start_in(folder, often).await;
     // The producer commits without noticing the restart.
     rig.admin.ended(&late, COMMIT).await;
     assert_eq!(rig.admin.body_at("T", 0).await, "late");
@@ -312,7 +312,9 @@ async fn open_half_messages_are_decided_after_a_restart() {
         .await;
     let question = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
     assert_eq!(question.ext("transactionId"), Some("Uasked"));
-    rig.admin.ended(&Half::of_question(question), COMMIT).await;
+    rig.admin
+        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .await;
     assert_eq!(rig.admin.body_at("T", 1).await, "asked");
     assert_eq!(rig.admin.end_of("T").await, 2);
     rig.stop().await;
@@ -348,7 +350,9 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     let record = RecordView::parse(&question.body).unwrap();
     let times = property(&record, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("1"));
-    admin.ended(&Half::of_question(question), COMMIT).await;
+    admin
+        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .await;
     admin.ended(&first, COMMIT).await;
     assert_eq!(admin.body_at("T", 0).await, "x");
     assert_eq!(admin.end_of("T").await, 1);
@@ -360,8 +364,8 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
-    let clock = Arc::new(SetClock::default());
-    let rig = Rig::start_with_clock(Arc::clone(&clock), often).await;
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = TestCluster::start_with_clock(Arc::clone(&clock), often).await;
     let admin = &rig.admin;
     admin.create_topic("T", 1).await;
     admin.join().await;
@@ -413,13 +417,13 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
         level(&rig.broker, &slave) && slave.state.metadata.topics.get("T").is_some()
     })
     .await;
-    let client = crate::support::Client::of(&slave);
+    let client = crate::support::TestClient::of(&slave);
     let refused = client.call(end_request(&done, COMMIT)).await;
     assert_eq!(refused.code, response_code::SLAVE_NOT_AVAILABLE);
     rig.stop().await;
     slave.shutdown().await;
 
-    let rig = Rig::start_in(folder, often).await;
+    let rig = TestCluster::start_in(folder, often).await;
     rig.admin.ended(&done, COMMIT).await;
     rig.admin.join().await;
     rig.admin
@@ -427,7 +431,9 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
         .await;
     let question = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
     assert_eq!(question.ext("msgId"), Some("Uopen"));
-    rig.admin.ended(&Half::of_question(question), COMMIT).await;
+    rig.admin
+        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .await;
     assert_eq!(rig.admin.end_of("T").await, 2);
     rig.stop().await;
 }
@@ -438,10 +444,10 @@ async fn take_over(name: &str) {
     let root = folder.path().join(name).display().to_string();
     // The store was written at this time. With a later time, the half message would be too old.
     const WRITTEN_MS: i64 = 1_795_223_900_000;
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let since = u64::try_from(SystemClock.now_ms() - WRITTEN_MS).unwrap();
     clock.set_back(Duration::from_millis(since));
-    let rig = Rig::start_in_with_clock(folder, clock, |config| {
+    let rig = TestCluster::start_in_with_clock(folder, clock, |config| {
         often(config);
         config.store_path_root_dir = root;
     })
@@ -455,7 +461,7 @@ async fn take_over(name: &str) {
         assert_eq!(property(&record, "no").as_deref(), Some("302"), "{name}");
         assert_eq!((record.topic, record.flag), (&b"store-small"[..], 302));
     }
-    let half = Half::of_question(&questions[1]);
+    let half = HalfMessageRef::of_question(&questions[1]);
     let fields = [
         ("producerGroup", "store-txproducer"),
         ("tranStateTableOffset", &half.queue_offset),

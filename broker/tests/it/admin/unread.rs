@@ -3,10 +3,10 @@
 use protocol::{request_code as code, response_code};
 use serde_json::{Value, json};
 
-use super::support::{Client, Rig, consumer};
+use super::support::{RecordingClient, TestCluster, consumer};
 
 /// A master that has just started first has to read which messages are delayed and which transactions are open.
-async fn unread(client: &Client) -> Value {
+async fn unread(client: &RecordingClient) -> Value {
     loop {
         let answer = client.call(code::GET_UNREAD_MESSAGES, &[]).await;
         if answer.code == response_code::SUCCESS {
@@ -23,7 +23,7 @@ fn one(group: &str, messages: i64, online: bool) -> Value {
 
 #[tokio::test]
 async fn what_consumers_have_not_read_is_told_with_their_groups() {
-    let rig = Rig::start().await;
+    let rig = TestCluster::start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_topic("nobody", 1).await;
     let empty = unread(&rig.admin).await;
@@ -32,7 +32,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
         (&json!([]), &json!({}))
     );
 
-    let member = Client::of(&rig.broker);
+    let member = RecordingClient::of(&rig.broker);
     member.heartbeat(&consumer("c", "G", &["T"])).await;
     for queue in [0, 0, 1] {
         rig.admin.produce("T", queue, "x", "").await;
@@ -64,7 +64,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
 
 #[tokio::test]
 async fn a_slave_leaves_the_answer_to_its_master() {
-    let rig = Rig::start_with(|config| {
+    let rig = TestCluster::start_with(|config| {
         config.broker_id = 1;
         config.broker_role = broker::config::BrokerRole::Slave;
     })

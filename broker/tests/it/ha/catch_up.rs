@@ -10,7 +10,7 @@ use crate::support::*;
 async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     let dir = tempfile::tempdir().unwrap();
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     for n in 0..200 {
         client.sent(&format!("before {n}"), SUCCESS).await;
     }
@@ -42,7 +42,7 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
         ..master(dir.path(), "ASYNC_MASTER")
     };
     let master = start(config).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     let body = "x".repeat(8_000);
     let fill = async |to: u64| {
         while master.state.store.written() < to {
@@ -68,7 +68,7 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
     until("the slave has what it missed", || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    assert_eq!(slave.state.link.now().cut, 0);
+    assert_eq!(slave.state.link.status().cut, 0);
     slave.shutdown().await;
     master.shutdown().await;
 }
@@ -79,7 +79,7 @@ async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let oldest = 3 * SEGMENT as u64;
     master.state.store.start_at(oldest).unwrap();
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     while master.state.store.written() < oldest + 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), SUCCESS).await;
     }
@@ -91,7 +91,7 @@ async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
 async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
-    Client::of(&master).sent("x", SUCCESS).await;
+    TestClient::of(&master).sent("x", SUCCESS).await;
     let config = BrokerConfig {
         mapped_file_size_commit_log: 2 * SEGMENT,
         ..slave(dir.path(), 1)
@@ -114,7 +114,7 @@ async fn slaves_come_while_traffic_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let mut slaves = Vec::new();
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     for n in 0..600 {
         client
             .sent(&format!("{n} {}", "x".repeat(n)), SUCCESS)
@@ -145,18 +145,18 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let slave = start(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    until("the slave follows", || slave.state.link.now().connected).await;
+    until("the slave follows", || slave.state.link.status().connected).await;
     slave
         .state
         .node
         .role
         .update(|role| role.master.address = None);
-    Client::of(&master).sent("x", SUCCESS).await;
+    TestClient::of(&master).sent("x", SUCCESS).await;
     until("the slave has it", || {
         level(&master, &slave) && master.state.store.written() > 0
     })
     .await;
-    let link = slave.state.link.now();
+    let link = slave.state.link.status();
     assert_eq!((link.connected, link.connects), (true, 1));
     // If the master has another address, the slave must leave the old one.
     slave
@@ -164,7 +164,10 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         .node
         .role
         .update(|role| role.master.ha_address = Some("127.0.0.1:1".to_owned()));
-    until("the stream is left", || !slave.state.link.now().connected).await;
+    until("the stream is left", || {
+        !slave.state.link.status().connected
+    })
+    .await;
     slave.shutdown().await;
     master.shutdown().await;
 }

@@ -16,7 +16,7 @@ async fn alone(config: &BrokerConfig, bodies: impl Iterator<Item = String>) {
         ..config.clone()
     };
     let broker = start(config).await;
-    let client = Client::of(&broker);
+    let client = TestClient::of(&broker);
     for body in bodies {
         client.sent(&body, SUCCESS).await;
     }
@@ -36,12 +36,12 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
         let master = start(master_config.clone()).await;
         let slave = start(slave_config.clone()).await;
         points_at(&slave, &master);
-        let client = Client::of(&master);
+        let client = TestClient::of(&master);
         for body in bodies("common", common, length) {
             client.sent(&body, SUCCESS).await;
         }
         until("the slave has everything", || {
-            level(&master, &slave) && slave.state.link.now().connected
+            level(&master, &slave) && slave.state.link.status().connected
         })
         .await;
         slave.shutdown().await;
@@ -57,12 +57,14 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     let master = start(master_config).await;
     let slave = start(slave_config).await;
     points_at(&slave, &master);
-    until("the slave follows", || slave.state.link.now().connected).await;
-    Client::of(&master).sent("and on it goes", SUCCESS).await;
+    until("the slave follows", || slave.state.link.status().connected).await;
+    TestClient::of(&master)
+        .sent("and on it goes", SUCCESS)
+        .await;
     until("the slave has everything", || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    let cut = slave.state.link.now().cut;
+    let cut = slave.state.link.status().cut;
     slave.shutdown().await;
     master.shutdown().await;
     cut
@@ -105,16 +107,16 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
             reason.contains("have nothing in common")
         };
         until("it says why", refuses).await;
-        Client::of(&master).sent("more", SUCCESS).await;
-        let tries = slave.state.link.now().breaks;
+        TestClient::of(&master).sent("more", SUCCESS).await;
+        let tries = slave.state.link.status().breaks;
         until("it tries again", || {
-            slave.state.link.now().breaks > tries + 1
+            slave.state.link.status().breaks > tries + 1
         })
         .await;
         assert!(refuses());
         assert_eq!(slave.state.store.min_phy_offset(), begin);
         assert_eq!(slave.state.store.written(), end);
-        assert_eq!(slave.state.copies.copied_ms(), 0, "it copied the tables");
+        assert_eq!(slave.state.copies.last_sync_ms(), 0, "it copied the tables");
         slave.shutdown().await;
         master.shutdown().await;
     }
@@ -133,7 +135,7 @@ async fn nothing_in_common_is_copied_anew_when_the_masters_log_goes_on_after_the
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let oldest = 4 * SEGMENT as u64;
     master.state.store.start_at(oldest).unwrap();
-    Client::of(&master).sent("young", SUCCESS).await;
+    TestClient::of(&master).sent("young", SUCCESS).await;
     let slave = start(slave_config).await;
     begins_at(oldest, &master, &slave).await;
 }
@@ -167,7 +169,7 @@ async fn a_slave_copies_again_what_its_log_files_miss() {
     let slave = start(slave_config.clone()).await;
     points_at(&slave, &master);
     for body in bodies("kept", 100, 3000) {
-        Client::of(&master).sent(&body, SUCCESS).await;
+        TestClient::of(&master).sent(&body, SUCCESS).await;
     }
     until("the slave has everything", || level(&master, &slave)).await;
     slave.shutdown().await;

@@ -2,10 +2,10 @@
 
 mod catch_up;
 mod histories;
+mod metadata;
 mod returning;
 mod secured;
 mod stream;
 pub(crate) mod support;
 mod sync;
-mod tables;
 mod timers;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use broker::role::Role;
+use broker::role::ReplicaRole;
 use broker::{Broker, BrokerConfig};
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
@@ -48,7 +48,7 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
     until("the master serves", || master.state.node.is_master()).await;
     points_at(&slave, &master);
     until("the slave follows", || {
-        has_slave(&master) && slave.state.link.now().connected
+        has_slave(&master) && slave.state.link.status().connected
     })
     .await;
     (master, slave)
@@ -61,7 +61,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let (folder, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
     let (master, slave) = pair(&names, dir.path()).await;
     for n in 0..50 {
-        Client::of(&master)
+        TestClient::of(&master)
             .sent(&format!("kept {n}"), SUCCESS)
             .await;
     }
@@ -77,7 +77,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     .await;
     for n in 0..50 {
         let body = format!("lost {n} {}", "x".repeat(3_000));
-        Client::of(&master).sent(&body, SUCCESS).await;
+        TestClient::of(&master).sent(&body, SUCCESS).await;
     }
     let end = master.state.store.written();
     master.shutdown().await;
@@ -87,7 +87,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     assert!(master.state.store.written() < end || master.state.node.is_master());
     until("the master serves", || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     assert_eq!(client.bodies(0).await.len(), 100);
     points_at(&slave, &master);
     until("the slave follows", || {
@@ -97,7 +97,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     client.sent("and on it goes", SUCCESS).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
-    assert_eq!(slave.state.link.now().cut, 0);
+    assert_eq!(slave.state.link.status().cut, 0);
     slave.shutdown().await;
     master.shutdown().await;
     names.shutdown().await;
@@ -121,12 +121,12 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
     let (master, slave) = pair(&names, dir.path()).await;
     for n in 0..60 {
         let body = format!("{n} {}", "x".repeat(3_000));
-        Client::of(&master).sent(&body, SUCCESS).await;
+        TestClient::of(&master).sent(&body, SUCCESS).await;
     }
     let end = master.state.store.written();
     let group = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
         .with_body(r#"{"groupName":"G","retryMaxTimes":3}"#.as_bytes().to_vec());
-    assert_eq!(Client::of(&master).call(group).await.code, SUCCESS);
+    assert_eq!(TestClient::of(&master).call(group).await.code, SUCCESS);
     master.state.metadata.offsets.commit("G", "T", 0, 7);
     until("the slave has the tables", || has_tables(&slave)).await;
     master.shutdown().await;
@@ -141,9 +141,9 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
         slave.state.metadata.topics.table().version() == table.version()
     })
     .await;
-    let copied = slave.state.copies.copied_ms();
+    let copied = slave.state.copies.last_sync_ms();
     until("another round", || {
-        slave.state.copies.copied_ms() > copied + 100
+        slave.state.copies.last_sync_ms() > copied + 100
     })
     .await;
     assert!(has_tables(&slave) && has_tables(&master));
@@ -165,7 +165,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     let names = name_server(dir.path()).await;
     let (folder, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
     let (master, slave) = pair(&names, dir.path()).await;
-    Client::of(&master).sent("x", SUCCESS).await;
+    TestClient::of(&master).sent("x", SUCCESS).await;
     slave.shutdown().await;
     master.shutdown().await;
     copy_folder(&folder, &earlier);
@@ -178,14 +178,17 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     })
     .await;
     until("its patience ends", || gave_up(&master)).await;
-    assert_eq!(master.state.node.role.now().role, Role::Undecided);
+    assert_eq!(
+        master.state.node.role.current().role,
+        ReplicaRole::Undecided
+    );
     // A restart in between must not make the log look complete.
     master.shutdown().await;
     let master = start(config.clone()).await;
     until("its patience ends again", || gave_up(&master)).await;
     assert_eq!(
-        master.state.node.role.now().role,
-        Role::Undecided,
+        master.state.node.role.current().role,
+        ReplicaRole::Undecided,
         "an orderly restart forgot what may be missing"
     );
     // The slave comes back, but it has none of the missing messages.
@@ -221,7 +224,7 @@ async fn a_new_group_has_nothing_to_ask_for() {
         !master.state.replicas.list().is_empty()
     })
     .await;
-    Client::of(&master).sent("x", SUCCESS).await;
+    TestClient::of(&master).sent("x", SUCCESS).await;
     slave.shutdown().await;
     master.shutdown().await;
     names.shutdown().await;
@@ -234,11 +237,11 @@ async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let (master, slave) = pair(&names, dir.path()).await;
-    Client::of(&master).sent("before", SUCCESS).await;
+    TestClient::of(&master).sent("before", SUCCESS).await;
     master.shutdown().await;
     let master = start(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
     until("the master serves", || master.state.node.is_master()).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     client.sent("after", SUCCESS).await;
     assert_eq!(client.bodies(0).await, ["before", "after"]);
     slave.shutdown().await;
@@ -269,7 +272,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     let slave = start(with(&names, self::slave(dir.path(), 1))).await;
     until("the master serves", || master.state.node.is_master()).await;
     points_at(&slave, &master);
-    Client::of(&master).sent("x", SUCCESS).await;
+    TestClient::of(&master).sent("x", SUCCESS).await;
     master.state.metadata.offsets.commit("old", "T", 0, 10);
     until("the slave copied", || {
         slave.state.metadata.offsets.query("old", "T", 0) == Some(10)
@@ -277,7 +280,10 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     })
     .await;
     master.shutdown().await;
-    until("the slave knows", || !slave.state.copies.master_answers()).await;
+    until("the slave knows", || {
+        !slave.state.copies.is_master_reachable()
+    })
+    .await;
 
     commits(&slave, 50);
     slave.shutdown().await;
@@ -295,7 +301,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     );
     points_at(&slave, &master);
     until("the slave copies again", || {
-        slave.state.copies.master_answers()
+        slave.state.copies.is_master_reachable()
     })
     .await;
     assert!(
@@ -322,7 +328,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
     })
     .await;
     points_at(&slave, &master);
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     client.sent("x", SUCCESS).await;
     for group in ["old", "new"] {
         let group = RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
@@ -341,7 +347,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
         .node
         .role
         .update(|role| role.master = Default::default());
-    until("out of reach", || !slave.state.copies.master_answers()).await;
+    until("out of reach", || !slave.state.copies.is_master_reachable()).await;
     commits(&slave, 50);
     points_at(&slave, &master);
     until("the master was told", || stand_at(&master, 50)).await;

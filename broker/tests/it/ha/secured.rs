@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use broker::BrokerConfig;
-use broker::config::Hidden;
+use broker::config::Redacted;
 use namesrv::{NameServer, NamesrvConfig};
-use remoting::tls::{Settings, Tls};
+use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 
 use super::support::{has_slave, level, master, points_at, same_log, send, slave};
-use crate::support::{Client, PATIENCE, metric, start, until};
+use crate::support::{TIMEOUT, TestClient, metric, start, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients() {
@@ -35,13 +35,13 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     let second = start(secured(slave(dir.path(), 1))).await;
     // The slave learns the address of its master from the name server.
     until("the slave follows", || has_slave(&first)).await;
-    let settings = Settings {
+    let settings = TlsSettings {
         connect: true,
-        ..Settings::default()
+        ..TlsSettings::default()
     };
-    let client = Client {
+    let client = TestClient {
         client: RemotingClient::new(ClientConfig {
-            tls: Some(Tls::of_client(settings).unwrap()),
+            tls: Some(TlsContext::for_client(settings).unwrap()),
             ..ClientConfig::default()
         }),
         address: first.state.node.listen_address().to_string(),
@@ -53,9 +53,9 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     client.sent(&big, 0).await;
     until("both have everything", || level(&first, &second)).await;
     same_log(&first, &second);
-    let plain = Client::of(&first);
+    let plain = TestClient::of(&first);
     let request = send("T", "", b"plain");
-    let refused = plain.client.invoke(&plain.address, request, PATIENCE).await;
+    let refused = plain.client.invoke(&plain.address, request, TIMEOUT).await;
     let remark = refused.unwrap().remark.unwrap();
     assert!(remark.contains("only connections with TLS"), "{remark}");
     let refused = metric(&first.metrics(), "rocketmq_tls_refused_total", &[]);
@@ -78,12 +78,12 @@ async fn a_slave_signs_what_it_asks_its_master() {
     let first = start(secured(master(dir.path(), "ASYNC_MASTER"))).await;
     let credentials = r#"{"accessKey":"the-brokers","secretKey":"secret-1"}"#;
     let second = BrokerConfig {
-        inner_client_authentication_credentials: Hidden(credentials.to_owned()),
+        inner_client_authentication_credentials: Redacted(credentials.to_owned()),
         ..secured(slave(dir.path(), 1))
     };
     let second = start(second).await;
     points_at(&second, &first);
-    let client = Client {
+    let client = TestClient {
         client: RemotingClient::new(ClientConfig {
             credentials: Some(Arc::new(Credentials {
                 access_key: "the-brokers".to_owned(),

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use broker::ha::protocol::{ChunkReader, HEADER_BYTES, Piece, encode_header};
+use broker::ha::protocol::{HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header};
 use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
 use bytes::BytesMut;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
-use remoting::connection::Request;
-use remoting::server::{self, ServerConfig, Service};
+use remoting::connection::RequestView;
+use remoting::server::{self, RemotingService, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -23,12 +23,12 @@ use super::support::*;
 use crate::support::*;
 
 /// One recorded read.
-struct Recorded {
+struct RecordedRead {
     from_slave: bool,
     bytes: Vec<u8>,
 }
 
-fn recording(server: &str) -> Vec<Recorded> {
+fn recording(server: &str) -> Vec<RecordedRead> {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/fixtures/ha-stream.jsonl"
@@ -45,7 +45,7 @@ fn recording(server: &str) -> Vec<Recorded> {
     };
     reads
         .filter(|read| read["server"] == server)
-        .map(|read| Recorded {
+        .map(|read| RecordedRead {
             from_slave: read["from"] == "slave",
             bytes: hex(read["hex"].as_str().unwrap()),
         })
@@ -60,19 +60,21 @@ fn no_deliveries(config: BrokerConfig) -> BrokerConfig {
     }
 }
 
-fn sent_by_master(recording: &[Recorded]) -> Vec<u8> {
+fn sent_by_master(recording: &[RecordedRead]) -> Vec<u8> {
     let reads = recording.iter().filter(|r| !r.from_slave);
     reads.flat_map(|r| r.bytes.iter().copied()).collect()
 }
 
 /// All chunks with their positions, without heartbeats.
 fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
-    let (mut reader, mut chunks) = (ChunkReader::default(), Vec::new());
+    let (mut reader, mut chunks) = (HaChunkReader::default(), Vec::new());
     while let Some(piece) = reader.next(&mut stream).unwrap() {
         match piece {
-            Piece::Heartbeat(_) => {}
-            Piece::Begin { position, .. } => chunks.push((position, Vec::new())),
-            Piece::Data { bytes, .. } => chunks.last_mut().unwrap().1.extend_from_slice(bytes),
+            HaStreamEvent::Heartbeat(_) => {}
+            HaStreamEvent::Begin { position, .. } => chunks.push((position, Vec::new())),
+            HaStreamEvent::Data { bytes, .. } => {
+                chunks.last_mut().unwrap().1.extend_from_slice(bytes)
+            }
         }
     }
     chunks
@@ -81,7 +83,7 @@ fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
 /// Reads exactly one frame.
 async fn frame(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
-    timeout(PATIENCE, stream.read_exact(&mut bytes))
+    timeout(TIMEOUT, stream.read_exact(&mut bytes))
         .await
         .expect("a frame in time")
         .unwrap();
@@ -141,7 +143,7 @@ async fn a_stock_slave_is_sent_what_a_5_3_3_master_sent() {
 }
 
 /// The recorded reports, without repetitions that only keep the connection alive.
-fn reports(recording: &[Recorded]) -> Vec<u64> {
+fn reports(recording: &[RecordedRead]) -> Vec<u64> {
     let mut reports: Vec<u64> = recording
         .iter()
         .filter(|r| r.from_slave)
@@ -153,7 +155,7 @@ fn reports(recording: &[Recorded]) -> Vec<u64> {
 
 async fn report(stream: &mut TcpStream) -> u64 {
     let mut bytes = [0; 8];
-    timeout(PATIENCE, stream.read_exact(&mut bytes))
+    timeout(TIMEOUT, stream.read_exact(&mut bytes))
         .await
         .expect("a report in time")
         .unwrap();
@@ -178,12 +180,12 @@ async fn a_slave_answers_as_the_original_did(server: &str) {
     let expected = reports(&recording);
     assert_eq!(report(&mut stream).await, expected[0]);
     let mut seen = vec![expected[0]];
-    let (mut sent, mut end) = (ChunkReader::default(), 0);
+    let (mut sent, mut end) = (HaChunkReader::default(), 0);
     for read in recording.iter().filter(|r| !r.from_slave) {
         stream.write_all(&read.bytes).await.unwrap();
         let mut input = &read.bytes[..];
         while let Some(piece) = sent.next(&mut input).unwrap() {
-            if let Piece::Data {
+            if let HaStreamEvent::Data {
                 position,
                 bytes,
                 last: true,
@@ -255,7 +257,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
     let (listener, slave) = slave_of_this_test(dir.path()).await;
     let mut expected = 0;
     for cut in [1, 11, 12, 13, 100, 300] {
-        let (mut stream, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+        let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
         let from = report(&mut stream).await;
         assert_eq!(from, expected, "it asks for what it lacks");
         let mut bytes = encode_header(from, (log.len() as u64 - from) as u32).to_vec();
@@ -268,7 +270,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
         })
         .await;
     }
-    let (mut stream, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert_eq!(report(&mut stream).await, expected);
     // If the master continues at another position, the slave closes the connection.
     stream
@@ -276,11 +278,11 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
         .await
         .unwrap();
     let mut rest = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut rest))
+    timeout(TIMEOUT, stream.read_to_end(&mut rest))
         .await
         .unwrap()
         .unwrap();
-    let (mut stream, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     assert_eq!(report(&mut stream).await, expected);
     let mut bytes = encode_header(expected, (log.len() as u64 - expected) as u32).to_vec();
     bytes.extend_from_slice(&log[expected as usize..]);
@@ -296,7 +298,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
 async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     let dir = tempfile::tempdir().unwrap();
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     while master.state.store.written() < 3 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), 0).await;
     }
@@ -334,7 +336,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
         ..master(dir.path(), "ASYNC_MASTER")
     };
     let master = start(config).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     while master.state.store.written() < 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(3_000), 0).await;
     }
@@ -404,10 +406,16 @@ struct BusyMaster(AtomicU32);
 
 const REFUSED: u32 = 2;
 
-impl Service for BusyMaster {
-    type Local = ();
+impl RemotingService for BusyMaster {
+    type ConnectionState = ();
 
-    fn request(&self, _: &Arc<Connection>, (): &mut (), request: Request<'_>, out: &mut BytesMut) {
+    fn request(
+        &self,
+        _: &Arc<Connection>,
+        (): &mut (),
+        request: RequestView<'_>,
+        out: &mut BytesMut,
+    ) {
         let answer = match request.to_command().code {
             request_code::GET_BROKER_RUNTIME_INFO
                 if self.0.fetch_add(1, Ordering::Relaxed) < REFUSED =>

@@ -8,7 +8,7 @@ use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
 use protocol::RemotingCommand;
 
-use crate::support::{Client, PATIENCE, message, small, until};
+use crate::support::{TIMEOUT, TestClient, message, small, until};
 
 pub(crate) const SEGMENT: i64 = 64 << 10;
 
@@ -111,13 +111,10 @@ pub(crate) async fn begins_at(oldest: u64, master: &Arc<Broker>, slave: &Arc<Bro
     master.shutdown().await;
 }
 
-impl Client {
+impl TestClient {
     /// Sends the request to another address.
     pub(crate) async fn ask(&self, address: &str, command: RemotingCommand) -> RemotingCommand {
-        self.client
-            .invoke(address, command, PATIENCE)
-            .await
-            .unwrap()
+        self.client.invoke(address, command, TIMEOUT).await.unwrap()
     }
 
     pub(crate) async fn sent(&self, body: &str, code: i32) -> RemotingCommand {
@@ -128,7 +125,7 @@ impl Client {
 
     /// The bodies in a queue of "T".
     pub(crate) async fn bodies(&self, queue: i32) -> Vec<String> {
-        let admin = admin::Admin::new(self.client.clone(), "");
+        let admin = admin::AdminClient::new(self.client.clone(), "");
         let (mut bodies, mut offset) = (Vec::new(), 0);
         let max = admin.max_offset(&self.address, "T", queue).await.unwrap();
         while offset < max {

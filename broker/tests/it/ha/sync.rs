@@ -14,12 +14,12 @@ use super::support::*;
 use crate::support::*;
 
 /// A slave that receives everything and reports it after a while, or never.
-struct Puppet {
+struct FakeSlave {
     reading: JoinHandle<()>,
     reports: watch::Sender<bool>,
 }
 
-impl Puppet {
+impl FakeSlave {
     async fn follow(master: &Broker, delay: Duration) -> Self {
         let (reports, mut allowed) = watch::channel(true);
         let before = master.state.replicas.list().len();
@@ -46,12 +46,12 @@ impl Puppet {
                 }
             };
             let taking = async {
-                let mut chunks = broker::ha::protocol::ChunkReader::default();
+                let mut chunks = broker::ha::protocol::HaChunkReader::default();
                 let mut input = vec![0; 64 << 10];
                 while let Ok(n @ 1..) = reader.read(&mut input).await {
                     let mut bytes = &input[..n];
                     while let Some(piece) = chunks.next(&mut bytes).unwrap() {
-                        if let broker::ha::protocol::Piece::Data {
+                        if let broker::ha::protocol::HaStreamEvent::Data {
                             position, bytes, ..
                         } = piece
                         {
@@ -82,7 +82,7 @@ impl Puppet {
     }
 }
 
-impl Drop for Puppet {
+impl Drop for FakeSlave {
     fn drop(&mut self) {
         self.reading.abort();
     }
@@ -98,7 +98,7 @@ async fn sync_master(dir: &std::path::Path, change: impl FnOnce(&mut BrokerConfi
 async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |_| {}).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     let begun = Instant::now();
     client.sent("alone", SLAVE_NOT_AVAILABLE).await;
     let no_wait = client
@@ -129,7 +129,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
             !master.state.replicas.list().is_empty()
         })
         .await;
-        let client = Client::of(&master);
+        let client = TestClient::of(&master);
         for n in 0..100 {
             client.sent(&format!("{n}"), SUCCESS).await;
             let end = master.state.store.confirm_offset();
@@ -156,9 +156,9 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
         c.ha_max_gap_not_in_sync = 10_000;
     })
     .await;
-    let slave = Puppet::follow(&master, Duration::ZERO).await;
+    let slave = FakeSlave::follow(&master, Duration::ZERO).await;
     until("the slave counts", || has_slave(&master)).await;
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     client.sent("replicated", SUCCESS).await;
     slave.falls_silent();
     let begun = Instant::now();
@@ -179,10 +179,10 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
 async fn two_copies_elsewhere_when_three_are_asked_for() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| c.in_sync_replicas = 3).await;
-    let client = Client::of(&master);
-    let _one = Puppet::follow(&master, Duration::ZERO).await;
+    let client = TestClient::of(&master);
+    let _one = FakeSlave::follow(&master, Duration::ZERO).await;
     client.sent("one is too few", SLAVE_NOT_AVAILABLE).await;
-    let _two = Puppet::follow(&master, Duration::from_millis(20)).await;
+    let _two = FakeSlave::follow(&master, Duration::from_millis(20)).await;
     until("both count", || has_slave(&master)).await;
     client.sent("two", SUCCESS).await;
     master.state.update_config(|c| {
@@ -202,13 +202,13 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |c| {
         // The sends must not time out on a slow machine.
-        c.slave_timeout = PATIENCE.as_millis() as i32;
-        c.ha_housekeeping_interval = PATIENCE.as_millis() as i32;
+        c.slave_timeout = TIMEOUT.as_millis() as i32;
+        c.ha_housekeeping_interval = TIMEOUT.as_millis() as i32;
     })
     .await;
-    let client = Arc::new(Client::of(&master));
+    let client = Arc::new(TestClient::of(&master));
     client.sent("the topic", SLAVE_NOT_AVAILABLE).await;
-    let slave = Puppet::follow(&master, Duration::ZERO).await;
+    let slave = FakeSlave::follow(&master, Duration::ZERO).await;
     until("the slave counts", || has_slave(&master)).await;
     slave.falls_silent();
     let mut sends = tokio::task::JoinSet::new();
@@ -236,9 +236,9 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
         c.shutdown_drain_ms = 100;
     })
     .await;
-    let slave = Puppet::follow(&master, Duration::ZERO).await;
+    let slave = FakeSlave::follow(&master, Duration::ZERO).await;
     until("the slave counts", || has_slave(&master)).await;
-    let client = Arc::new(Client::of(&master));
+    let client = Arc::new(TestClient::of(&master));
     client.sent("first", SUCCESS).await;
     slave.falls_silent();
     let waiting = {
@@ -260,8 +260,8 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
         !master.state.replicas.list().is_empty()
     })
     .await;
-    Client::of(&master).sent("x", SUCCESS).await;
-    let admin = admin::Admin::new(remoting::RemotingClient::default(), "");
+    TestClient::of(&master).sent("x", SUCCESS).await;
+    let admin = admin::AdminClient::new(remoting::RemotingClient::default(), "");
     let status = admin
         .ha_status(&master.state.node.listen_address().to_string())
         .await
@@ -275,7 +275,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert_eq!(connection.slave_ack_offset, end);
     assert_eq!(connection.transfer_from_where, end);
     until("the link told what came", || {
-        slave.state.link.now().received > 0
+        slave.state.link.status().received > 0
     })
     .await;
     let status = admin

@@ -8,13 +8,13 @@ use broker::{Broker, BrokerConfig};
 use store::{Clock, TimerCheckpoint};
 
 use super::support::*;
-use crate::admin::support::SetClock;
+use crate::admin::support::AdjustableClock;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Arc::new(SetClock::default());
+    let clock = Arc::new(AdjustableClock::default());
     let start = async |config: BrokerConfig| {
         let settings = BrokerConfig {
             slave_sync_interval_ms: 20,
@@ -29,7 +29,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let master = start(master(dir.path(), "ASYNC_MASTER")).await;
     let slave = start(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    let client = Client::of(&master);
+    let client = TestClient::of(&master);
     let timed = async |body: &str, at: i64| {
         let properties = format!("TIMER_DELIVER_MS\u{1}{at}\u{2}");
         let answer = client.call(send("T", &properties, body.as_bytes())).await;
@@ -67,6 +67,6 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
         promoted.state.store.max_offset("T", 0) == 2
     })
     .await;
-    assert_eq!(Client::of(&promoted).bodies(0).await, ["soon", "later"]);
+    assert_eq!(TestClient::of(&promoted).bodies(0).await, ["soon", "later"]);
     promoted.shutdown().await;
 }

@@ -24,8 +24,8 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let blanks = Blanks::default();
-    let read = T::deserialize(Typed {
+    let blanks = BlankValueSet::default();
+    let read = T::deserialize(CoercingDeserializer {
         value,
         blanks: &blanks,
     })?;
@@ -38,7 +38,7 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     }
     // During the first pass, the types showed which texts count as missing values. In the second pass these are left
     // out, so that their fields get their defaults.
-    T::deserialize(Typed {
+    T::deserialize(CoercingDeserializer {
         value,
         blanks: &blanks,
     })
@@ -46,9 +46,9 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
 
 /// Values that count as missing, found in the first pass. They are identified by their addresses.
 #[derive(Default)]
-struct Blanks(RefCell<HashSet<*const Value>>);
+struct BlankValueSet(RefCell<HashSet<*const Value>>);
 
-impl Blanks {
+impl BlankValueSet {
     fn add(&self, value: &Value) {
         self.0.borrow_mut().insert(std::ptr::from_ref(value));
     }
@@ -64,7 +64,7 @@ fn is_blank(text: &str) -> bool {
     text.is_empty() || text.eq_ignore_ascii_case("null")
 }
 
-fn whole_number(text: &str) -> Option<Number> {
+fn parse_integer(text: &str) -> Option<Number> {
     if let Ok(large) = text.parse::<u64>() {
         return Some(large.into());
     }
@@ -83,7 +83,7 @@ fn boolean(text: &str) -> Option<bool> {
 }
 
 /// Whether the key `written` belongs to the field `name`, by the rules of fastjson's `smartMatch`.
-fn names_field(written: &str, name: &str) -> bool {
+fn matches_field(written: &str, name: &str) -> bool {
     fn letters(text: &str) -> impl Iterator<Item = u8> {
         text.bytes()
             .filter(|byte| !matches!(byte, b'_' | b'-'))
@@ -96,17 +96,17 @@ fn names_field(written: &str, name: &str) -> bool {
 }
 
 #[derive(Clone, Copy)]
-struct Typed<'a> {
+struct CoercingDeserializer<'a> {
     value: &'a Value,
-    blanks: &'a Blanks,
+    blanks: &'a BlankValueSet,
 }
 
-impl<'a> Typed<'a> {
+impl<'a> CoercingDeserializer<'a> {
     fn of(self, value: &'a Value) -> Self {
         Self { value, ..self }
     }
 
-    fn unusable(self, wanted: &str) -> Error {
+    fn type_error(self, wanted: &str) -> Error {
         const SHOWN: usize = 40;
         let text = self.value.to_string();
         let shown: String = text.chars().take(SHOWN).collect();
@@ -126,14 +126,14 @@ impl<'a> Typed<'a> {
     fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = match self.value {
             _ if self.blank() => Some(0.into()),
-            Value::Number(number) if number.is_f64() => whole_number(&number.to_string()),
+            Value::Number(number) if number.is_f64() => parse_integer(&number.to_string()),
             Value::Number(number) => Some(number.clone()),
-            Value::String(text) => whole_number(text),
+            Value::String(text) => parse_integer(text),
             Value::Bool(yes) => Some(i64::from(*yes).into()),
             _ => None,
         };
         visit_number(
-            &number.ok_or_else(|| self.unusable("a whole number"))?,
+            &number.ok_or_else(|| self.type_error("a whole number"))?,
             visitor,
         )
     }
@@ -145,7 +145,7 @@ impl<'a> Typed<'a> {
             Value::String(text) => text.trim().parse().ok(),
             _ => None,
         };
-        visitor.visit_f64(number.ok_or_else(|| self.unusable("a number"))?)
+        visitor.visit_f64(number.ok_or_else(|| self.type_error("a number"))?)
     }
 
     /// The object; `None` for an empty list, which PHP and Lua write for an empty object, and for empty text.
@@ -154,15 +154,15 @@ impl<'a> Typed<'a> {
             Value::Object(object) => Ok(Some(object)),
             Value::Array(none) if none.is_empty() => Ok(None),
             _ if self.blank() => Ok(None),
-            _ => Err(self.unusable("an object")),
+            _ => Err(self.type_error("an object")),
         }
     }
 
     /// The members of an object with the names of `fields`. An exact name has priority over a similar one.
-    fn members(self, fields: &'static [&'static str]) -> Result<Members<'a>, Error> {
+    fn members(self, fields: &'static [&'static str]) -> Result<ObjectAccess<'a>, Error> {
         let Some(object) = self.object()? else {
             self.blanks.add(self.value);
-            return Ok(Members::new(self, Vec::new()));
+            return Ok(ObjectAccess::new(self, Vec::new()));
         };
         let mut members: Vec<(&str, &Value)> = fields
             .iter()
@@ -170,14 +170,14 @@ impl<'a> Typed<'a> {
             .collect();
         if members.len() < object.len() {
             for (written, value) in object {
-                if let Some(field) = fields.iter().find(|field| names_field(written, field))
+                if let Some(field) = fields.iter().find(|field| matches_field(written, field))
                     && members.iter().all(|(taken, _)| taken != field)
                 {
                     members.push((field, value));
                 }
             }
         }
-        Ok(Members::new(self, members))
+        Ok(ObjectAccess::new(self, members))
     }
 }
 
@@ -197,7 +197,7 @@ macro_rules! numbers {
     };
 }
 
-impl<'de> de::Deserializer<'de> for Typed<'_> {
+impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -206,7 +206,7 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
             Value::Bool(yes) => visitor.visit_bool(*yes),
             Value::Number(number) => visit_number(number, visitor),
             Value::String(text) => visitor.visit_str(text),
-            Value::Array(items) => visitor.visit_seq(Items {
+            Value::Array(items) => visitor.visit_seq(ArrayAccess {
                 parent: self,
                 items: items.iter(),
                 nulls: true,
@@ -226,7 +226,7 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
             Value::String(text) => boolean(text),
             _ => None,
         };
-        visitor.visit_bool(yes.ok_or_else(|| self.unusable("a boolean"))?)
+        visitor.visit_bool(yes.ok_or_else(|| self.type_error("a boolean"))?)
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -261,7 +261,7 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
             Value::Array(items) => items.as_slice(),
             single => std::slice::from_ref(single),
         };
-        visitor.visit_seq(Items {
+        visitor.visit_seq(ArrayAccess {
             parent: self,
             items: items.iter(),
             nulls: false,
@@ -271,7 +271,7 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let members = self.object()?.into_iter().flatten();
         let members = members.map(|(key, value)| (&**key, value)).collect();
-        visitor.visit_map(Members::new(self, members))
+        visitor.visit_map(ObjectAccess::new(self, members))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -314,14 +314,14 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
     }
 }
 
-struct Items<'a> {
-    parent: Typed<'a>,
+struct ArrayAccess<'a> {
+    parent: CoercingDeserializer<'a>,
     items: std::slice::Iter<'a, Value>,
     /// Whether nulls are kept. They are if any type of value is accepted.
     nulls: bool,
 }
 
-impl<'de> de::SeqAccess<'de> for Items<'_> {
+impl<'de> de::SeqAccess<'de> for ArrayAccess<'_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -336,14 +336,14 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
     }
 }
 
-struct Members<'a> {
-    parent: Typed<'a>,
+struct ObjectAccess<'a> {
+    parent: CoercingDeserializer<'a>,
     members: std::vec::IntoIter<(&'a str, &'a Value)>,
     current: Option<(&'a str, &'a Value)>,
 }
 
-impl<'a> Members<'a> {
-    fn new(parent: Typed<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
+impl<'a> ObjectAccess<'a> {
+    fn new(parent: CoercingDeserializer<'a>, members: Vec<(&'a str, &'a Value)>) -> Self {
         Self {
             parent,
             members: members.into_iter(),
@@ -352,7 +352,7 @@ impl<'a> Members<'a> {
     }
 }
 
-impl<'de> de::MapAccess<'de> for Members<'_> {
+impl<'de> de::MapAccess<'de> for ObjectAccess<'_> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -362,7 +362,7 @@ impl<'de> de::MapAccess<'de> for Members<'_> {
         let blanks = self.parent.blanks;
         self.current = self.members.find(|(_, value)| !blanks.has(value));
         self.current
-            .map(|(key, _)| seed.deserialize(Key(key)))
+            .map(|(key, _)| seed.deserialize(KeyDeserializer(key)))
             .transpose()
     }
 
@@ -377,18 +377,18 @@ impl<'de> de::MapAccess<'de> for Members<'_> {
 }
 
 /// A key of an object: text, or a number in quotes.
-struct Key<'a>(&'a str);
+struct KeyDeserializer<'a>(&'a str);
 
-impl Key<'_> {
+impl KeyDeserializer<'_> {
     fn visit_whole<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let number = whole_number(self.0).ok_or_else(|| {
+        let number = parse_integer(self.0).ok_or_else(|| {
             Error::custom(format_args!("the key {:?} is not a whole number", self.0))
         })?;
         visit_number(&number, visitor)
     }
 }
 
-impl<'de> de::Deserializer<'de> for Key<'_> {
+impl<'de> de::Deserializer<'de> for KeyDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -12,19 +12,19 @@ const ECHO: i32 = 10;
 const LATER: i32 = 11;
 const CALL_BACK: i32 = 12;
 const BIG: i32 = 13;
-const BIG_ANSWER: usize = 64 * 1024;
+const BIG_RESPONSE: usize = 64 * 1024;
 
 /// Returns bodies unchanged, answers some requests from another task, and counts calls.
 #[derive(Default)]
-struct Echo {
+struct EchoService {
     batches: AtomicUsize,
     requests: AtomicUsize,
     opened: AtomicUsize,
     closed: AtomicUsize,
 }
 
-impl Service for Echo {
-    type Local = ();
+impl RemotingService for EchoService {
+    type ConnectionState = ();
 
     fn opened(&self, _connection: &Arc<Connection>) {
         self.opened.fetch_add(1, Ordering::Relaxed);
@@ -34,7 +34,7 @@ impl Service for Echo {
         &self,
         connection: &Arc<Connection>,
         _local: &mut (),
-        request: Request<'_>,
+        request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -64,7 +64,7 @@ impl Service for Echo {
                     );
                 });
             }
-            BIG => answer(vec![7; BIG_ANSWER].into()).encode(out),
+            BIG => answer(vec![7; BIG_RESPONSE].into()).encode(out),
             code => RemotingCommand::not_supported(code)
                 .reply_to(&request)
                 .encode(out),
@@ -80,26 +80,26 @@ impl Service for Echo {
     }
 }
 
-struct Rig {
+struct ConnectionFixture {
     peer: DuplexStream,
-    service: Arc<Echo>,
+    service: Arc<EchoService>,
     connection: Arc<Connection>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnectionState>,
     task: tokio::task::JoinHandle<()>,
 }
 
 /// A connection over a pipe with a buffer of `pipe` bytes in each direction.
-fn rig(config: ServerConfig, pipe: usize) -> Rig {
+fn rig(config: ServerConfig, pipe: usize) -> ConnectionFixture {
     let (peer, io) = duplex(pipe);
-    let service = Arc::new(Echo::default());
+    let service = Arc::new(EchoService::default());
     let address = "127.0.0.1:1".parse().unwrap();
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let task = {
         let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
         tokio::spawn(async move { run(&connection, io, &config, &*service).await })
     };
-    Rig {
+    ConnectionFixture {
         peer,
         service,
         connection,
@@ -255,13 +255,13 @@ async fn memory_follows_what_arrived_and_not_what_was_declared() {
     let config = ServerConfig::default();
     let address = "127.0.0.1:1".parse().unwrap();
     let connection = Connection::new(address, address, &config, Arc::default(), None);
-    let service = Echo::default();
-    let mut task = Task {
+    let service = EchoService::default();
+    let mut task = ConnectionTask {
         connection: &connection,
         io,
         config: &config,
         service: &service,
-        headers: HeaderMemory::default(),
+        headers: HeaderCache::default(),
         input: BytesMut::new(),
         read_size: READ_BUFFER,
         output: BytesMut::new(),
@@ -331,7 +331,7 @@ async fn long_frames_in_arrival_share_one_bound() {
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_not_read_from() {
     let config = ServerConfig {
-        outbox_limit: 4 * BIG_ANSWER,
+        outbox_limit: 4 * BIG_RESPONSE,
         ..ServerConfig::default()
     };
     let mut rig = rig(config, 1 << 14);
@@ -357,7 +357,7 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
     );
     for opaque in 0..REQUESTS {
         let answer = read_frame(&mut rig.peer).await;
-        assert_eq!((answer.opaque, answer.body.len()), (opaque, BIG_ANSWER));
+        assert_eq!((answer.opaque, answer.body.len()), (opaque, BIG_RESPONSE));
     }
 }
 
@@ -434,17 +434,17 @@ async fn invoke_gives_up_after_its_time() {
     assert!(rig.connection.waiting.lock().is_empty());
 }
 
-struct Server {
+struct TestServer {
     address: String,
-    service: Arc<Echo>,
+    service: Arc<EchoService>,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<std::io::Result<()>>,
 }
 
-async fn server(config: ServerConfig, address: &str) -> Server {
+async fn server(config: ServerConfig, address: &str) -> TestServer {
     let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let service = Arc::new(Echo::default());
+    let service = Arc::new(EchoService::default());
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(crate::serve(
         listener,
@@ -452,7 +452,7 @@ async fn server(config: ServerConfig, address: &str) -> Server {
         Arc::clone(&service),
         shutdown.clone(),
     ));
-    Server {
+    TestServer {
         address,
         service,
         shutdown,
@@ -564,11 +564,11 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
         .await
         .unwrap();
     let (stream, address) = listener.accept().await.unwrap();
-    let service = Arc::new(Echo::default());
-    let shared = Arc::new(Shared::default());
+    let service = Arc::new(EchoService::default());
+    let shared = Arc::new(SharedConnectionState::default());
     let config = ServerConfig::default();
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
-    let socket = Socket::new(stream, &connection);
+    let socket = SplitSocket::new(stream, &connection);
     let task = tokio::spawn({
         let (service, connection) = (Arc::clone(&service), Arc::clone(&connection));
         async move { run(&connection, socket, &config, &*service).await }

@@ -22,15 +22,15 @@ use tokio_rustls::rustls::{
     InconsistentKeys, RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use super::settings::{ClientAuth, Error, Files, Settings};
-use super::{Loaded, Pem};
+use super::settings::{CertificateFiles, ClientAuth, TlsSettings, TlsSetupError};
+use super::{LoadedTlsConfig, PemBundle};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 /// A provider with only the cipher suites that `tls.protocols` and `tls.ciphers` permit.
-fn restricted_provider(settings: &Settings) -> Result<Arc<CryptoProvider>, Error> {
+fn restricted_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsSetupError> {
     let permits =
         |list: &[String], name: &str| list.is_empty() || list.iter().any(|item| item == name);
     let mut provider = ring::default_provider();
@@ -48,12 +48,14 @@ fn restricted_provider(settings: &Settings) -> Result<Arc<CryptoProvider>, Error
         is_permitted
     });
     if provider.cipher_suites.is_empty() {
-        return Err(Error::NoCipherSuite(supported.join(", ")));
+        return Err(TlsSetupError::NoCipherSuite(supported.join(", ")));
     }
     Ok(Arc::new(provider))
 }
 
-pub(super) fn server(settings: &Settings) -> Result<Loaded<ServerConfig>, Error> {
+pub(super) fn server(
+    settings: &TlsSettings,
+) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     match settings.client_auth {
         // Other servers are known by their certificates on this port, too.
         ClientAuth::None | ClientAuth::Optional if settings.peer_auth => {
@@ -68,22 +70,23 @@ pub(super) fn server(settings: &Settings) -> Result<Loaded<ServerConfig>, Error>
 }
 
 /// For the connections of slaves and members of a group: each of them needs a certificate.
-pub(super) fn server_for_peers(settings: &Settings) -> Result<Loaded<ServerConfig>, Error> {
+pub(super) fn server_for_peers(
+    settings: &TlsSettings,
+) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     server_for(settings, ClientAuth::Require, true)
 }
 
 fn server_for(
-    settings: &Settings,
+    settings: &TlsSettings,
     client_auth: ClientAuth,
     verifies: bool,
-) -> Result<Loaded<ServerConfig>, Error> {
+) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     let provider = restricted_provider(settings)?;
     let identity = match settings.test_mode {
-        true => own_certificate(&provider)?,
-        false => identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(Error::Missing(
-            SERVER_KEYS.certificate,
-            "tls.test.mode.enable=false",
-        ))?,
+        true => self_signed_certificate(&provider)?,
+        false => identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(
+            TlsSetupError::Missing(SERVER_KEYS.certificate, "tls.test.mode.enable=false"),
+        )?,
     };
     let expires = match settings.test_mode {
         true => None,
@@ -95,7 +98,7 @@ fn server_for(
         ClientAuth::None => builder.with_no_client_auth(),
         asked if verifies => {
             let path = settings.server.trust.as_ref();
-            let path = path.ok_or(Error::Missing(
+            let path = path.ok_or(TlsSetupError::Missing(
                 SERVER_KEYS.trust,
                 "tls.server.authClient=true or tls.server.authPeers=true",
             ))?;
@@ -108,7 +111,7 @@ fn server_for(
             let verifier = verifier.build().map_err(|error| unusable(path, error))?;
             builder.with_client_cert_verifier(verifier)
         }
-        asked => builder.with_client_cert_verifier(Arc::new(Anybody {
+        asked => builder.with_client_cert_verifier(Arc::new(NoCertVerification {
             schemes: schemes(&provider),
             mandatory: asked == ClientAuth::Require,
         })),
@@ -116,18 +119,20 @@ fn server_for(
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     // gRPC clients insist on this answer. Remoting clients do not ask.
     config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Loaded {
+    Ok(LoadedTlsConfig {
         config: Arc::new(config),
         expires,
     })
 }
 
-pub(super) fn client(settings: &Settings) -> Result<Loaded<ClientConfig>, Error> {
+pub(super) fn client(
+    settings: &TlsSettings,
+) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let identity = identity(&settings.client, &CLIENT_KEYS, &provider())?;
     let trust = match settings.client.verifies {
         true => {
             let path = settings.client.trust.as_ref();
-            let path = path.ok_or(Error::Missing(
+            let path = path.ok_or(TlsSetupError::Missing(
                 CLIENT_KEYS.trust,
                 "tls.client.authServer=true",
             ))?;
@@ -142,15 +147,17 @@ pub(super) fn client(settings: &Settings) -> Result<Loaded<ClientConfig>, Error>
 }
 
 /// The same without files: the texts are in PEM format.
-pub(super) fn client_of(texts: &Pem) -> Result<Loaded<ClientConfig>, Error> {
+pub(super) fn client_from_pem(
+    texts: &PemBundle,
+) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let (certificate, key) = (Path::new("tls.crt"), Path::new("tls.key"));
-    let chain = certificates_in(certificate, texts.certificate.as_bytes())?;
+    let chain = parse_certificates(certificate, texts.certificate.as_bytes())?;
     let key_text = texts.key.as_bytes();
-    let identity = identity_of(chain, certificate, key_text, key, &CLIENT_KEYS, &provider())?;
+    let identity = parse_identity(chain, certificate, key_text, key, &CLIENT_KEYS, &provider())?;
     let trust = match &texts.trust {
         Some(text) => {
             let path = Path::new("ca.crt");
-            Some((roots_in(path, text.as_bytes())?, path))
+            Some((parse_roots(path, text.as_bytes())?, path))
         }
         None => None,
     };
@@ -159,11 +166,11 @@ pub(super) fn client_of(texts: &Pem) -> Result<Loaded<ClientConfig>, Error> {
 
 /// Checks that servers which share this certificate, key and authority accept each other at `now`
 /// (seconds since 1970). Each of them is both a server and a client.
-pub fn verify_mutual(texts: &Pem, now: i64) -> Result<(), Error> {
-    client_of(texts)?;
+pub fn verify_mutual(texts: &PemBundle, now: i64) -> Result<(), TlsSetupError> {
+    client_from_pem(texts)?;
     let (path, ca_path) = (Path::new("tls.crt"), Path::new("ca.crt"));
-    let chain = certificates_in(path, texts.certificate.as_bytes())?;
-    let roots = roots_in(
+    let chain = parse_certificates(path, texts.certificate.as_bytes())?;
+    let roots = parse_roots(
         ca_path,
         texts.trust.as_deref().unwrap_or_default().as_bytes(),
     )?;
@@ -174,7 +181,7 @@ pub fn verify_mutual(texts: &Pem, now: i64) -> Result<(), Error> {
         .build()
         .map_err(|error| unusable(ca_path, error))?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
-    AnyName(servers)
+    SkipHostnameVerification(servers)
         .verify_server_cert(
             &chain[0],
             &chain[1..],
@@ -201,16 +208,16 @@ fn client_with(
     provider: Arc<CryptoProvider>,
     identity: Option<CertifiedKey>,
     trust: Option<(Arc<RootCertStore>, &Path)>,
-) -> Result<Loaded<ClientConfig>, Error> {
+) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Some((roots, path)) => {
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            Arc::new(AnyName(
+            Arc::new(SkipHostnameVerification(
                 verifier.build().map_err(|error| unusable(path, error))?,
             ))
         }
-        None => Arc::new(Anybody {
+        None => Arc::new(NoCertVerification {
             schemes: schemes(&provider),
             mandatory: false,
         }),
@@ -227,7 +234,7 @@ fn client_with(
         }
         None => builder.with_no_client_auth(),
     };
-    Ok(Loaded {
+    Ok(LoadedTlsConfig {
         config: Arc::new(config),
         expires,
     })
@@ -240,43 +247,46 @@ pub(super) fn expires_in(text: &str) -> Option<i64> {
 }
 
 /// The names of the settings of one side, for errors.
-struct Keys {
+struct TlsSettingNames {
     key: &'static str,
     certificate: &'static str,
     trust: &'static str,
 }
 
-const SERVER_KEYS: Keys = Keys {
+const SERVER_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.server.keyPath",
     certificate: "tls.server.certPath",
     trust: "tls.server.trustCertPath",
 };
-const CLIENT_KEYS: Keys = Keys {
+const CLIENT_KEYS: TlsSettingNames = TlsSettingNames {
     key: "tls.client.keyPath",
     certificate: "tls.client.certPath",
     trust: "tls.client.trustCertPath",
 };
 
-fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
-    Error::Unusable {
+fn unusable(path: &Path, reason: impl std::fmt::Display) -> TlsSetupError {
+    TlsSetupError::Unusable {
         path: path.to_owned(),
         reason: reason.to_string(),
     }
 }
 
-fn read(path: &PathBuf) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|source| Error::Read {
+fn read(path: &PathBuf) -> Result<Vec<u8>, TlsSetupError> {
+    std::fs::read(path).map_err(|source| TlsSetupError::Read {
         path: path.clone(),
         source,
     })
 }
 
-fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, Error> {
-    certificates_in(path, &read(path)?)
+fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, TlsSetupError> {
+    parse_certificates(path, &read(path)?)
 }
 
 /// `path` is for errors.
-fn certificates_in(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+fn parse_certificates(
+    path: &Path,
+    text: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsSetupError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -285,18 +295,18 @@ fn certificates_in(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'stati
     }
 }
 
-fn roots(path: &PathBuf, extra: Option<&PathBuf>) -> Result<Arc<RootCertStore>, Error> {
+fn roots(path: &PathBuf, extra: Option<&PathBuf>) -> Result<Arc<RootCertStore>, TlsSetupError> {
     let mut all = RootCertStore::empty();
     for path in std::iter::once(path).chain(extra) {
         all.roots
-            .extend_from_slice(&roots_in(path, &read(path)?)?.roots);
+            .extend_from_slice(&parse_roots(path, &read(path)?)?.roots);
     }
     Ok(Arc::new(all))
 }
 
-fn roots_in(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, Error> {
+fn parse_roots(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsSetupError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates_in(path, text)? {
+    for certificate in parse_certificates(path, text)? {
         roots
             .add(certificate)
             .map_err(|error| unusable(path, error))?;
@@ -306,32 +316,32 @@ fn roots_in(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, Error> {
 
 /// The certificate and key of one side, if it has them.
 fn identity(
-    files: &Files,
-    keys: &Keys,
+    files: &CertificateFiles,
+    keys: &TlsSettingNames,
     provider: &CryptoProvider,
-) -> Result<Option<CertifiedKey>, Error> {
+) -> Result<Option<CertifiedKey>, TlsSetupError> {
     let (certificate, key) = match (&files.certificate, &files.key) {
         (None, None) => return Ok(None),
         (Some(certificate), Some(key)) => (certificate, key),
-        (None, Some(_)) => return Err(Error::Missing(keys.certificate, keys.key)),
-        (Some(_), None) => return Err(Error::Missing(keys.key, keys.certificate)),
+        (None, Some(_)) => return Err(TlsSetupError::Missing(keys.certificate, keys.key)),
+        (Some(_), None) => return Err(TlsSetupError::Missing(keys.key, keys.certificate)),
     };
     let (chain, text) = (certificates(certificate)?, read(key)?);
-    identity_of(chain, certificate, &text, key, keys, provider).map(Some)
+    parse_identity(chain, certificate, &text, key, keys, provider).map(Some)
 }
 
 /// The paths are for errors.
-fn identity_of(
+fn parse_identity(
     chain: Vec<CertificateDer<'static>>,
     certificate: &Path,
     text: &[u8],
     key: &Path,
-    keys: &Keys,
+    keys: &TlsSettingNames,
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, Error> {
+) -> Result<CertifiedKey, TlsSetupError> {
     // `BEGIN ENCRYPTED PRIVATE KEY`, or `Proc-Type: 4,ENCRYPTED` in an older format.
     if text.windows(9).any(|word| word == b"ENCRYPTED") {
-        return Err(Error::Encrypted {
+        return Err(TlsSetupError::Encrypted {
             path: key.to_owned(),
             key: keys.key,
         });
@@ -354,7 +364,7 @@ fn identity_of(
 }
 
 /// A new certificate that only encrypts: nobody can check it.
-fn own_certificate(provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
+fn self_signed_certificate(provider: &CryptoProvider) -> Result<CertifiedKey, TlsSetupError> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])
         .map_err(|error| RustlsError::General(error.to_string()))?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
@@ -412,9 +422,9 @@ fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
 /// Checks the chain of a server's certificate but not the name in it, as Java's clients do: brokers are reached by
 /// addresses that change.
 #[derive(Debug)]
-struct AnyName(Arc<WebPkiServerVerifier>);
+struct SkipHostnameVerification(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for SkipHostnameVerification {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -460,12 +470,12 @@ impl ServerCertVerifier for AnyName {
 
 /// Accepts every certificate, as Apache's clients and servers do unless they are told to check them.
 #[derive(Debug)]
-struct Anybody {
+struct NoCertVerification {
     schemes: Vec<SignatureScheme>,
     mandatory: bool,
 }
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for NoCertVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -500,7 +510,7 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-impl ClientCertVerifier for Anybody {
+impl ClientCertVerifier for NoCertVerification {
     fn client_auth_mandatory(&self) -> bool {
         self.mandatory
     }
@@ -554,7 +564,7 @@ mod tests {
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             params.extended_key_usages = usages;
             let certificate = params.self_signed(&key).unwrap().pem();
-            let texts = Pem {
+            let texts = PemBundle {
                 trust: Some(certificate.clone()),
                 certificate,
                 key: key.serialize_pem(),

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use config::properties::{self, ParseError, Properties};
+use config::properties::{self, Properties, PropertiesParseError};
 
 /// The file that is read if no other one is named, as for Apache's servers.
 const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
@@ -42,7 +42,7 @@ const KEYS: [&str; 19] = [
 
 /// Which connections a server accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mode {
+pub enum TlsMode {
     /// Only those without TLS.
     Disabled,
     /// Both kinds.
@@ -64,7 +64,7 @@ pub enum ClientAuth {
 
 /// The files of one side.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Files {
+pub struct CertificateFiles {
     pub key: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
@@ -75,7 +75,7 @@ pub struct Files {
     pub verifies: bool,
 }
 
-impl Files {
+impl CertificateFiles {
     fn paths(&self) -> impl Iterator<Item = &Path> {
         [&self.key, &self.certificate, &self.trust, &self.extra_trust]
             .into_iter()
@@ -86,8 +86,8 @@ impl Files {
 
 /// The settings of TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
-    pub mode: Mode,
+pub struct TlsSettings {
+    pub mode: TlsMode,
     /// Connections to other servers use TLS.
     pub connect: bool,
     /// A server makes a certificate of its own, which no client can check.
@@ -100,13 +100,13 @@ pub struct Settings {
     pub protocols: Vec<String>,
     /// The permitted cipher suites by their IANA names. Empty for all that rustls has.
     pub ciphers: Vec<String>,
-    pub server: Files,
-    pub client: Files,
+    pub server: CertificateFiles,
+    pub client: CertificateFiles,
 }
 
 /// Why TLS cannot be set up, as a sentence for the user.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum TlsSetupError {
     #[error("cannot read {path}: {source}")]
     Read {
         path: PathBuf,
@@ -117,7 +117,7 @@ pub enum Error {
     Syntax {
         path: PathBuf,
         #[source]
-        source: ParseError,
+        source: PropertiesParseError,
     },
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
@@ -144,15 +144,15 @@ pub enum Error {
 }
 
 /// A value, and where it was written.
-struct Written {
+struct RawSetting {
     key: String,
     value: String,
     from: String,
 }
 
-impl Written {
-    fn refuse(&self, expected: &'static str) -> Error {
-        Error::Value {
+impl RawSetting {
+    fn invalid_value(&self, expected: &'static str) -> TlsSetupError {
+        TlsSetupError::Value {
             from: self.from.clone(),
             key: self.key.clone(),
             value: self.value.clone(),
@@ -161,11 +161,11 @@ impl Written {
     }
 
     /// Java reads everything but `true` as false. A mistyped value would then switch a check off.
-    fn truth(&self) -> Result<bool, Error> {
+    fn parse_bool(&self) -> Result<bool, TlsSetupError> {
         match self.value.to_ascii_lowercase().as_str() {
             "true" => Ok(true),
             "false" => Ok(false),
-            _ => Err(self.refuse("true or false")),
+            _ => Err(self.invalid_value("true or false")),
         }
     }
 
@@ -183,14 +183,14 @@ impl Written {
     }
 }
 
-impl Settings {
+impl TlsSettings {
     /// Reads the file, then `options` (system properties). They win, but turn off no check of the
     /// file. Without a file, upstream's default file is read if it exists.
     /// Also returns warnings for the user.
     pub fn read(
         file: Option<&Path>,
         options: &[(String, String)],
-    ) -> Result<(Self, Vec<String>), Error> {
+    ) -> Result<(Self, Vec<String>), TlsSetupError> {
         let named = options.iter().rfind(|(key, _)| key == FILE_KEY);
         let named = named.map(|(_, value)| Path::new(value)).or(file);
         let path = named.unwrap_or(Path::new(DEFAULT_FILE));
@@ -200,19 +200,19 @@ impl Settings {
                 Vec::new()
             }
             Err(source) => {
-                return Err(Error::Read {
+                return Err(TlsSetupError::Read {
                     path: path.to_owned(),
                     source,
                 });
             }
         };
-        let properties = Properties::parse(&text).map_err(|source| Error::Syntax {
+        let properties = Properties::parse(&text).map_err(|source| TlsSetupError::Syntax {
             path: path.to_owned(),
             source,
         })?;
-        let mut written: Vec<Written> = properties
+        let mut written: Vec<RawSetting> = properties
             .iter()
-            .map(|property| Written {
+            .map(|property| RawSetting {
                 key: property.key.clone(),
                 value: property.value.trim().to_owned(),
                 from: format!("{}:{}", path.display(), property.line),
@@ -229,7 +229,7 @@ impl Settings {
             .map(|(key, _)| *key)
             .collect();
         let options = options.iter().filter(|(key, _)| !checks.contains(&&**key));
-        written.extend(options.map(|(key, value)| Written {
+        written.extend(options.map(|(key, value)| RawSetting {
             key: key.clone(),
             value: value.trim().to_owned(),
             from: "option -D".to_owned(),
@@ -237,7 +237,7 @@ impl Settings {
         Self::of(&written)
     }
 
-    fn of(written: &[Written]) -> Result<(Self, Vec<String>), Error> {
+    fn of(written: &[RawSetting]) -> Result<(Self, Vec<String>), TlsSetupError> {
         let mut settings = Self::default();
         let mut warnings = Vec::new();
         let (mut connect, mut test_mode, mut client_auth) = (None, None, None);
@@ -245,31 +245,31 @@ impl Settings {
             match value.key.as_str() {
                 "tls.server.mode" => {
                     settings.mode = match value.value.to_ascii_lowercase().as_str() {
-                        "disabled" => Mode::Disabled,
-                        "permissive" => Mode::Permissive,
-                        "enforcing" => Mode::Enforcing,
-                        _ => return Err(value.refuse("disabled, permissive or enforcing")),
+                        "disabled" => TlsMode::Disabled,
+                        "permissive" => TlsMode::Permissive,
+                        "enforcing" => TlsMode::Enforcing,
+                        _ => return Err(value.invalid_value("disabled, permissive or enforcing")),
                     }
                 }
-                "tls.enable" => connect = Some(value.truth()?),
-                "tls.server.authPeers" => settings.peer_auth = value.truth()?,
-                "tls.test.mode.enable" => test_mode = Some(value.truth()?),
+                "tls.enable" => connect = Some(value.parse_bool()?),
+                "tls.server.authPeers" => settings.peer_auth = value.parse_bool()?,
+                "tls.test.mode.enable" => test_mode = Some(value.parse_bool()?),
                 "tls.server.need.client.auth" => {
                     client_auth = Some(match value.value.to_ascii_lowercase().as_str() {
                         "none" => ClientAuth::None,
                         "optional" => ClientAuth::Optional,
                         "require" => ClientAuth::Require,
-                        _ => return Err(value.refuse("none, optional or require")),
+                        _ => return Err(value.invalid_value("none, optional or require")),
                     });
                 }
                 "tls.server.keyPath" => settings.server.key = value.path(),
                 "tls.server.certPath" => settings.server.certificate = value.path(),
                 "tls.server.trustCertPath" => settings.server.trust = value.path(),
-                "tls.server.authClient" => settings.server.verifies = value.truth()?,
+                "tls.server.authClient" => settings.server.verifies = value.parse_bool()?,
                 "tls.client.keyPath" => settings.client.key = value.path(),
                 "tls.client.certPath" => settings.client.certificate = value.path(),
                 "tls.client.trustCertPath" => settings.client.trust = value.path(),
-                "tls.client.authServer" => settings.client.verifies = value.truth()?,
+                "tls.client.authServer" => settings.client.verifies = value.parse_bool()?,
                 "tls.extraTrustCertPath" => {
                     settings.server.extra_trust = value.path();
                     settings.client.extra_trust = value.path();
@@ -277,7 +277,7 @@ impl Settings {
                 FILE_KEY | "tls.server.keyPassword" | "tls.client.keyPassword" => {}
                 "tls.protocols" => settings.protocols = value.list(),
                 "tls.ciphers" => settings.ciphers = value.list(),
-                key => warnings.push(match properties::nearest(key, KEYS) {
+                key => warnings.push(match properties::suggest_key(key, KEYS) {
                     Some(near) => format!(
                         "{}: {key}: unknown key, ignored; did you mean {near}?",
                         value.from
@@ -286,14 +286,14 @@ impl Settings {
                 }),
             }
         }
-        if settings.peer_auth && settings.mode == Mode::Disabled {
-            return Err(Error::Missing(
+        if settings.peer_auth && settings.mode == TlsMode::Disabled {
+            return Err(TlsSetupError::Missing(
                 "tls.server.mode=permissive or enforcing",
                 "tls.server.authPeers=true",
             ));
         }
         // As upstream's `BrokerStartup`.
-        settings.connect = connect.unwrap_or(settings.mode == Mode::Enforcing);
+        settings.connect = connect.unwrap_or(settings.mode == TlsMode::Enforcing);
         // Upstream makes its own certificate unless it is told not to, even if there are others.
         let given = settings.server.key.is_some() || settings.server.certificate.is_some();
         settings.test_mode = test_mode.unwrap_or(!given);
@@ -318,9 +318,12 @@ impl Settings {
 
     /// All files that are in use.
     pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
-        let server = (self.mode != Mode::Disabled && !self.test_mode).then_some(&self.server);
+        let server = (self.mode != TlsMode::Disabled && !self.test_mode).then_some(&self.server);
         let client = self.connect.then_some(&self.client);
-        server.into_iter().chain(client).flat_map(Files::paths)
+        server
+            .into_iter()
+            .chain(client)
+            .flat_map(CertificateFiles::paths)
     }
 }
 
@@ -328,19 +331,22 @@ impl Settings {
 mod tests {
     use super::*;
 
-    fn read(text: &str, options: &[(&str, &str)]) -> Result<(Settings, Vec<String>), Error> {
+    fn read(
+        text: &str,
+        options: &[(&str, &str)],
+    ) -> Result<(TlsSettings, Vec<String>), TlsSetupError> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("tls.properties");
         std::fs::write(&path, text).unwrap();
         let own = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
-        Settings::read(Some(&path), &options.iter().map(own).collect::<Vec<_>>())
+        TlsSettings::read(Some(&path), &options.iter().map(own).collect::<Vec<_>>())
     }
 
     #[test]
     fn the_file_of_upstreams_guide_is_taken() {
         let text = "tls.test.mode.enable=false\ntls.server.need.client.auth=require\ntls.server.keyPath=/opt/certFiles/server.key\ntls.server.keyPassword=123456\ntls.server.certPath=/opt/certFiles/server.pem\ntls.server.authClient=false\ntls.server.trustCertPath=/opt/certFiles/ca.pem\n";
         let (settings, warnings) = read(text, &[("tls.server.mode", "enforcing")]).unwrap();
-        assert_eq!(settings.mode, Mode::Enforcing);
+        assert_eq!(settings.mode, TlsMode::Enforcing);
         assert!(settings.connect, "as upstream with this mode");
         assert!(!settings.test_mode);
         assert_eq!(settings.client_auth, ClientAuth::Require);
@@ -362,7 +368,7 @@ mod tests {
         assert!(warnings.is_empty(), "{warnings:?}");
         let (settings, _) = read("", &[]).unwrap();
         assert!(settings.test_mode && !settings.connect);
-        assert_eq!(settings.mode, Mode::Permissive);
+        assert_eq!(settings.mode, TlsMode::Permissive);
     }
 
     #[test]
@@ -380,8 +386,8 @@ mod tests {
         );
         let (_, warnings) = read("tls.server.certPaht=x\n", &[]).unwrap();
         assert!(warnings[0].ends_with("did you mean tls.server.certPath?"));
-        let missing = Settings::read(Some(Path::new("/nowhere/tls.properties")), &[]);
-        assert!(matches!(missing, Err(Error::Read { .. })));
+        let missing = TlsSettings::read(Some(Path::new("/nowhere/tls.properties")), &[]);
+        assert!(matches!(missing, Err(TlsSetupError::Read { .. })));
     }
 
     #[test]
@@ -395,6 +401,6 @@ mod tests {
             "tls.server.authPeers=true",
             &[("tls.server.mode", "disabled")],
         );
-        assert!(matches!(without_tls, Err(Error::Missing(..))));
+        assert!(matches!(without_tls, Err(TlsSetupError::Missing(..))));
     }
 }

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 
 /// The socket below TLS. rustls always writes a list of records, mostly with one entry. The kernel sends one record with less
 /// work than a list.
-pub(super) struct Socket(pub(super) TcpStream);
+pub(super) struct TlsTransport(pub(super) TcpStream);
 
-impl AsyncRead for Socket {
+impl AsyncRead for TlsTransport {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -22,7 +22,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for TlsTransport {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -56,13 +56,13 @@ impl AsyncWrite for Socket {
 }
 
 /// An encrypted connection. What was written also leaves while the owner only reads, so nobody has to flush it.
-pub struct Encrypted {
-    stream: tokio_rustls::TlsStream<Socket>,
+pub struct AutoFlushTlsStream {
+    stream: tokio_rustls::TlsStream<TlsTransport>,
     unflushed: bool,
 }
 
-impl Encrypted {
-    pub(super) fn new(stream: tokio_rustls::TlsStream<Socket>) -> Self {
+impl AutoFlushTlsStream {
+    pub(super) fn new(stream: tokio_rustls::TlsStream<TlsTransport>) -> Self {
         Self {
             stream,
             // The last part of a handshake may not have left yet.
@@ -77,7 +77,7 @@ impl Encrypted {
     }
 }
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for AutoFlushTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,7 +94,7 @@ impl AsyncRead for Encrypted {
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for AutoFlushTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -114,12 +114,12 @@ impl AsyncWrite for Encrypted {
 }
 
 /// A TCP connection with or without TLS.
-pub enum Stream {
+pub enum MaybeTlsStream {
     Plain(TcpStream),
-    Tls(Box<Encrypted>),
+    Tls(Box<AutoFlushTlsStream>),
 }
 
-impl Stream {
+impl MaybeTlsStream {
     /// Whether the other side has shown a certificate. If the settings check certificates, it is a valid one.
     pub fn is_certified(&self) -> bool {
         match self {
@@ -137,7 +137,7 @@ impl Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -150,7 +150,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -6,31 +6,37 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::connection::{Connection, Request};
-use crate::{ClientConfig, RemotingClient, ServerConfig, Service};
+use crate::connection::{Connection, RequestView};
+use crate::{ClientConfig, RemotingClient, RemotingService, ServerConfig};
 use protocol::RemotingCommand;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns each body as it is.
-struct Echo;
+struct TlsEchoService;
 
-impl Service for Echo {
-    type Local = ();
+impl RemotingService for TlsEchoService {
+    type ConnectionState = ();
 
-    fn request(&self, _: &Arc<Connection>, _: &mut (), request: Request<'_>, out: &mut BytesMut) {
+    fn request(
+        &self,
+        _: &Arc<Connection>,
+        _: &mut (),
+        request: RequestView<'_>,
+        out: &mut BytesMut,
+    ) {
         let answer = RemotingCommand::response(0).with_body(request.body.to_vec());
         answer.reply_to(&request).encode(out);
     }
 }
 
 /// An authority, and the certificates that it signs.
-struct Authority {
+struct TestCa {
     certificate: rcgen::Certificate,
     issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     fn new(name: &str) -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -56,13 +62,13 @@ impl Authority {
 }
 
 /// Settings as people write them. `@` stands for the folder.
-fn settings(folder: &Path, text: &str) -> Settings {
+fn settings(folder: &Path, text: &str) -> TlsSettings {
     let path = folder.join("tls.properties");
     fs::write(&path, text.replace('@', &folder.to_string_lossy())).unwrap();
-    Settings::read(Some(&path), &[]).unwrap().0
+    TlsSettings::read(Some(&path), &[]).unwrap().0
 }
 
-async fn serve(tls: &Arc<Tls>) -> (String, CancellationToken) {
+async fn serve(tls: &Arc<TlsContext>) -> (String, CancellationToken) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let config = ServerConfig {
@@ -70,11 +76,16 @@ async fn serve(tls: &Arc<Tls>) -> (String, CancellationToken) {
         ..ServerConfig::default()
     };
     let stop = CancellationToken::new();
-    tokio::spawn(crate::serve(listener, config, Arc::new(Echo), stop.clone()));
+    tokio::spawn(crate::serve(
+        listener,
+        config,
+        Arc::new(TlsEchoService),
+        stop.clone(),
+    ));
     (address, stop)
 }
 
-fn client(tls: Option<Arc<Tls>>) -> RemotingClient {
+fn client(tls: Option<Arc<TlsContext>>) -> RemotingClient {
     RemotingClient::new(ClientConfig {
         tls,
         ..ClientConfig::default()
@@ -83,28 +94,30 @@ fn client(tls: Option<Arc<Tls>>) -> RemotingClient {
 
 fn client_with(folder: &Path, text: &str) -> RemotingClient {
     let text = format!("tls.enable=true\n{text}");
-    client(Some(Tls::of_client(settings(folder, &text)).unwrap()))
+    client(Some(
+        TlsContext::for_client(settings(folder, &text)).unwrap(),
+    ))
 }
 
 /// Whether a body of this size comes back.
 async fn echoes(client: &RemotingClient, address: &str, size: usize) -> bool {
     let body = vec![7; size];
     let request = RemotingCommand::request(10).with_body(body.clone());
-    let answer = client.invoke(address, request, PATIENCE).await;
+    let answer = client.invoke(address, request, TIMEOUT).await;
     answer.is_ok_and(|answer| answer.body == body)
 }
 
 #[tokio::test]
 async fn one_port_serves_both_kinds_without_any_setting() {
     let folder = tempfile::tempdir().unwrap();
-    let tls = Tls::of_server(Settings::read(None, &[]).unwrap().0).unwrap();
+    let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, stop) = serve(&tls).await;
     let (plain, encrypted) = (client(None), client_with(folder.path(), ""));
     for size in [0, 10, 3_000_000] {
         assert!(echoes(&plain, &address, size).await, "{size}");
         assert!(echoes(&encrypted, &address, size).await, "{size}");
     }
-    assert_eq!((tls.failed(), tls.expires()), (0, None));
+    assert_eq!((tls.rejected_count(), tls.expires()), (0, None));
     // The connections end with the server.
     stop.cancel();
     encrypted.shutdown().await;
@@ -119,22 +132,27 @@ async fn each_mode_refuses_what_it_does_not_serve() {
         ("enforcing", false, true),
     ] {
         let settings = settings(folder.path(), &format!("tls.server.mode={mode}\n"));
-        let tls = Tls::of_server(settings).unwrap();
+        let tls = TlsContext::for_server(settings).unwrap();
         let (address, _stop) = serve(&tls).await;
         assert_eq!(echoes(&client(None), &address, 9).await, plain, "{mode}");
         let client = client_with(folder.path(), "");
         assert_eq!(echoes(&client, &address, 9).await, encrypted, "{mode}");
-        assert_eq!(tls.failed(), u64::from(!(plain && encrypted)), "{mode}");
+        assert_eq!(
+            tls.rejected_count(),
+            u64::from(!(plain && encrypted)),
+            "{mode}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_client_without_tls_is_told_that_it_needs_it() {
     let folder = tempfile::tempdir().unwrap();
-    let tls = Tls::of_server(settings(folder.path(), "tls.server.mode=enforcing\n")).unwrap();
+    let tls =
+        TlsContext::for_server(settings(folder.path(), "tls.server.mode=enforcing\n")).unwrap();
     let (address, _stop) = serve(&tls).await;
     let client = client(None);
-    let answer = client.invoke(&address, RemotingCommand::request(10), PATIENCE);
+    let answer = client.invoke(&address, RemotingCommand::request(10), TIMEOUT);
     let answer = answer.await.unwrap();
     let remark = answer.remark.unwrap();
     assert!(remark.contains("only connections with TLS"), "{remark}");
@@ -142,28 +160,28 @@ async fn a_client_without_tls_is_told_that_it_needs_it() {
 
 #[test]
 fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
-    let (mut named, start) = (Named::default(), Instant::now());
+    let (mut named, start) = (RejectionLogThrottle::default(), Instant::now());
     let address = |n: u32| IpAddr::from(n.to_be_bytes());
     assert!(named.is_due(address(1), start));
-    assert!(!named.is_due(address(1), start + NAME_EVERY / 2));
-    assert!(named.is_due(address(2), start + NAME_EVERY / 2));
-    assert!(named.is_due(address(1), start + NAME_EVERY));
-    let later = start + 3 * NAME_EVERY;
+    assert!(!named.is_due(address(1), start + REJECTION_LOG_INTERVAL / 2));
+    assert!(named.is_due(address(2), start + REJECTION_LOG_INTERVAL / 2));
+    assert!(named.is_due(address(1), start + REJECTION_LOG_INTERVAL));
+    let later = start + 3 * REJECTION_LOG_INTERVAL;
     let due = (0..1000).filter(|n| named.is_due(address(*n), later));
-    assert_eq!(due.count(), MAX_NAMED);
+    assert_eq!(due.count(), MAX_LOGGED_ADDRESSES);
 }
 
 #[tokio::test]
 async fn both_sides_check_certificates() {
     let folder = tempfile::tempdir().unwrap();
-    let (own, other) = (Authority::new("own"), folder.path().join("other"));
+    let (own, other) = (TestCa::new("own"), folder.path().join("other"));
     fs::create_dir(&other).unwrap();
-    Authority::new("other").sign(&other, "stranger", 2100);
+    TestCa::new("other").sign(&other, "stranger", 2100);
     own.sign(folder.path(), "late", 2020);
     own.sign(folder.path(), "client", 2100);
     own.sign(folder.path(), "server", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authClient=true\ntls.server.trustCertPath=@/ca.pem\n";
-    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
     assert_eq!(tls.expires(), Some(4_102_444_800));
     let (address, _stop) = serve(&tls).await;
     let checks = "tls.client.authServer=true\ntls.client.trustCertPath=@/ca.pem\n";
@@ -193,30 +211,30 @@ async fn both_sides_check_certificates() {
 #[tokio::test]
 async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
     let folder = tempfile::tempdir().unwrap();
-    let own = Authority::new("own");
+    let own = TestCa::new("own");
     own.sign(folder.path(), "server", 2100);
     own.sign(folder.path(), "slave", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authPeers=true\ntls.server.trustCertPath=@/ca.pem\n";
-    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
     let (address, _stop) = serve(&tls).await;
     assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
     assert!(echoes(&client(None), &address, 9).await);
 
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
-    let slave = Tls::of_pem(&Pem {
+    let slave = TlsContext::from_pem(&PemBundle {
         certificate: read("slave.pem"),
         key: read("slave.key"),
         trust: Some(read("ca.pem")),
     });
     assert_eq!(expires(&read("slave.pem")), Some(4_102_444_800));
-    let stranger = Tls::of_client(settings(folder.path(), "tls.enable=true\n"));
+    let stranger = TlsContext::for_client(settings(folder.path(), "tls.enable=true\n"));
     let stranger = stranger.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     for (side, welcome) in [
         (slave.unwrap(), true),
         (stranger, false),
-        (Tls::disabled(), false),
+        (TlsContext::disabled(), false),
     ] {
         let connect = async {
             let stream = TcpStream::connect(&address).await.unwrap();
@@ -226,7 +244,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
         };
         let accept = async {
             let (stream, _) = listener.accept().await.unwrap();
-            tls.accept_peer_or_tell(stream).await.is_ok()
+            tls.accept_peer_or_log(stream).await.is_ok()
         };
         let (_connection, accepted) = tokio::join!(connect, accept);
         assert_eq!(accepted, welcome);
@@ -239,7 +257,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
             stream
         };
         let accept = async {
-            tls.accept_or_tell(listener.accept().await.unwrap().0)
+            tls.accept_or_log(listener.accept().await.unwrap().0)
                 .await
                 .unwrap()
         };
@@ -251,10 +269,10 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
 #[tokio::test]
 async fn new_certificates_are_used_while_connections_live() {
     let folder = tempfile::tempdir().unwrap();
-    let authority = Authority::new("own");
+    let authority = TestCa::new("own");
     authority.sign(folder.path(), "server", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\n";
-    let tls = Tls::of_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
     let (address, _stop) = serve(&tls).await;
     let before = client_with(folder.path(), "");
     assert!(echoes(&before, &address, 9).await);
@@ -297,7 +315,7 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
         fs::copy(fixtures.join(name), folder.path().join(name)).unwrap();
     }
     let load = |text: &str| {
-        let loaded = Tls::of_server(settings(folder.path(), text));
+        let loaded = TlsContext::for_server(settings(folder.path(), text));
         loaded.map_or_else(|error| error.to_string(), |_| String::new())
     };
     let files = "tls.server.certPath=@/server.pem\ntls.server.keyPath=";
@@ -341,7 +359,7 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
 
 #[tokio::test]
 async fn a_broken_handshake_ends_its_connection() {
-    let tls = Tls::of_server(Settings::read(None, &[]).unwrap().0).unwrap();
+    let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, _stop) = serve(&tls).await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     // A record of TLS with an unknown message in it.
@@ -350,7 +368,7 @@ async fn a_broken_handshake_ends_its_connection() {
         .await
         .unwrap();
     let mut rest = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+    let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
     let _ = read.expect("the connection stays open");
     assert!(echoes(&client(None), &address, 9).await);
 }
@@ -358,7 +376,7 @@ async fn a_broken_handshake_ends_its_connection() {
 #[tokio::test]
 async fn only_permitted_versions_and_cipher_suites_are_used() {
     let directory = tempfile::tempdir().unwrap();
-    let server = |text| Tls::of_server(settings(directory.path(), text));
+    let server = |text| TlsContext::for_server(settings(directory.path(), text));
     for (permitted, other) in [
         ("tls.protocols=TLSv1.3", "tls.protocols=TLSv1.2"),
         ("tls.protocols=TLSv1.1, TLSv1.2", "tls.protocols=TLSv1.3"),
@@ -379,14 +397,14 @@ async fn only_permitted_versions_and_cipher_suites_are_used() {
     }
     assert!(matches!(
         server("tls.protocols=TLSv1.1"),
-        Err(Error::NoCipherSuite(_))
+        Err(TlsSetupError::NoCipherSuite(_))
     ));
 }
 
 #[test]
 fn servers_verify_each_other_only_if_both_directions_are_checked() {
     let directory = tempfile::tempdir().unwrap();
-    Authority::new("ca").sign(directory.path(), "server", 2099);
+    TestCa::new("ca").sign(directory.path(), "server", 2099);
     for (checks, is_mutual) in [
         ("tls.server.authPeers=true", false),
         (
@@ -405,7 +423,7 @@ fn servers_verify_each_other_only_if_both_directions_are_checked() {
         let text = format!(
             "tls.enable=true\ntls.server.trustCertPath=@/ca.pem\ntls.client.trustCertPath=@/ca.pem\n{checks}"
         );
-        let tls = Tls::of_server(settings(directory.path(), &text)).unwrap();
+        let tls = TlsContext::for_server(settings(directory.path(), &text)).unwrap();
         assert_eq!(tls.is_mutual(), is_mutual, "{checks}");
     }
 }

@@ -10,7 +10,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::pod::PodSpec;
+use super::pod::PodOverrides;
 
 /// Web pages that show the cluster. If nobody has to sign in, whoever reaches them can read all messages.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -26,22 +26,22 @@ pub struct ConsoleSpec {
     /// A proxy at which people sign in, for example with OpenID Connect. The console then acts as the user of the brokers
     /// with the same name. Default: people sign in at the console itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proxy: Option<ProxySpec>,
+    pub proxy: Option<AuthProxySpec>,
     /// An Ingress, through which browsers outside of the Kubernetes cluster reach the console. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ingress: Option<IngressSpec>,
+    pub ingress: Option<ConsoleIngressSpec>,
     /// Resource requests and limits of the console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pod.
     #[serde(default)]
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 /// A proxy that says who has signed in.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct ProxySpec {
+pub struct AuthProxySpec {
     /// The header with the name of the user, such as `X-Forwarded-User`. The proxy must remove what clients send in it.
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[A-Za-z0-9-]+$"))]
     pub user_header: String,
@@ -63,7 +63,7 @@ pub struct ProxySpec {
         .message("path is a plain path such as /console"),
 )]
 #[serde(rename_all = "camelCase")]
-pub struct IngressSpec {
+pub struct ConsoleIngressSpec {
     /// DNS name of the console. Default: every name that leads to the ingress controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
@@ -92,7 +92,7 @@ pub struct IngressSpec {
     pub annotations: BTreeMap<String, String>,
 }
 
-impl Default for IngressSpec {
+impl Default for ConsoleIngressSpec {
     fn default() -> Self {
         Self {
             host: None,

@@ -3,7 +3,7 @@
 mod access;
 mod backup;
 mod console;
-mod declared;
+mod metadata_status;
 mod pod;
 mod rocket_backup;
 mod rocket_cluster;
@@ -25,27 +25,27 @@ use serde_json::json;
 
 pub use access::{AccessSpec, AccessType};
 pub use backup::{BackupSpec, RestoreSpec};
-pub use console::{ConsoleSpec, ConsoleStatus, IngressSpec, ProxySpec};
-pub use declared::DeclaredStatus;
-pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodSpec};
+pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
+pub use metadata_status::MetadataResourceStatus;
+pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use rocket_backup::{
     BackupPhase, GroupBackupStatus, RocketBackup, RocketBackupSpec, RocketBackupStatus,
 };
 pub use rocket_cluster::{
-    BrokerSpec, ImageSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP,
-    Mode, NameServerSpec, NetworkPolicySpec, Properties, PullPolicy, Retention, RocketCluster,
-    RocketClusterSpec, StorageSpec,
+    BrokerSpec, ClusterMode, ConfigProperties, ImageSpec, MAX_GROUPS, MAX_NAME_LENGTH,
+    MAX_NAME_SERVERS, MAX_REPLICAS_PER_GROUP, NameServerSpec, NetworkPolicySpec, PullPolicy,
+    RetentionPolicy, RocketCluster, RocketClusterSpec, StorageSpec,
 };
 pub use rocket_consumer_group::{RocketConsumerGroup, RocketConsumerGroupSpec};
-pub use rocket_topic::{CleanupPolicy, MessageType, Permission, RocketTopic, RocketTopicSpec};
-pub use rocket_user::{Decision, RocketUser, RocketUserSpec, UserAction, UserPermission};
+pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec, TopicPermission};
+pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
 pub use security::{AuthenticationSpec, SecurityMode, SecuritySpec, TlsSpec};
 pub use status::{
-    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, RocketClusterStatus, Role,
-    WaitStatus,
+    BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
+    RocketClusterStatus, WaitStatus,
 };
-pub use updates::{Day, MaintenanceWindow, UpdatePolicy, UpdatesSpec};
+pub use updates::{DayOfWeek, MaintenanceWindow, UpdatePolicy, UpdatesSpec};
 
 /// API group of everything here.
 pub const GROUP: &str = "rocketcluster.io";
@@ -61,15 +61,15 @@ pub const MAX_CRD_BYTES: usize = 262_144;
 /// `observedGeneration: -1`. Without it, deployment tools would take an object for ready that nobody has looked at.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     vec![
-        installed(RocketCluster::crd()),
-        installed(RocketTopic::crd()),
-        installed(RocketConsumerGroup::crd()),
-        installed(RocketBackup::crd()),
-        installed(RocketUser::crd()),
+        finalize_crd(RocketCluster::crd()),
+        finalize_crd(RocketTopic::crd()),
+        finalize_crd(RocketConsumerGroup::crd()),
+        finalize_crd(RocketBackup::crd()),
+        finalize_crd(RocketUser::crd()),
     ]
 }
 
-fn installed(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
+fn finalize_crd(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
     for version in &mut crd.spec.versions {
         if let Some(schema) = version
             .schema
@@ -77,13 +77,13 @@ fn installed(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
             .and_then(|s| s.open_api_v3_schema.as_mut())
         {
             strip_embedded(schema);
-            leave_out_nulls(schema);
+            allow_nulls(schema);
             let status = schema
                 .properties
                 .as_mut()
                 .and_then(|all| all.get_mut("status"));
             if let Some(status) = status {
-                status.default = Some(JSON(new_status()));
+                status.default = Some(JSON(initial_status()));
             }
         }
     }
@@ -91,7 +91,7 @@ fn installed(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {
 }
 
 /// The status of an object that nobody has looked at.
-pub fn new_status() -> serde_json::Value {
+pub fn initial_status() -> serde_json::Value {
     json!({"observedGeneration": -1})
 }
 
@@ -115,7 +115,7 @@ pub fn crds_yaml() -> Result<String, serde_saphyr::ser::Error> {
 
 /// Fields whose types come from Kubernetes. Their descriptions would be most of the text, and `kubectl explain
 /// pod.spec` has them.
-const EMBEDDED: [&str; 14] = [
+const EMBEDDED_FIELDS: [&str; 14] = [
     "sidecars",
     "clients",
     "affinity",
@@ -137,7 +137,7 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
         return;
     };
     for (name, property) in properties {
-        if EMBEDDED.contains(&name.as_str()) {
+        if EMBEDDED_FIELDS.contains(&name.as_str()) {
             for_each_child(property, &mut strip);
         } else {
             strip_embedded(property);
@@ -152,13 +152,13 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
 ///
 /// Quantities are accepted as in a pod, where `cpu: 0.5` is the same as `500m`; the type "int or string" would refuse
 /// it.
-fn leave_out_nulls(schema: &mut JSONSchemaProps) {
+fn allow_nulls(schema: &mut JSONSchemaProps) {
     schema.nullable = None;
     if schema.x_kubernetes_int_or_string == Some(true) && schema.type_.is_none() {
         schema.x_kubernetes_int_or_string = None;
         schema.x_kubernetes_preserve_unknown_fields = Some(true);
     }
-    for_each_child(schema, &mut leave_out_nulls);
+    for_each_child(schema, &mut allow_nulls);
 }
 
 fn strip(schema: &mut JSONSchemaProps) {

@@ -30,7 +30,7 @@ pub enum AntiAffinity {
     validation = Rule::new("!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'").message("affinity replaces antiAffinity: set only one of them"),
 )]
 #[serde(rename_all = "camelCase")]
-pub struct PodSpec {
+pub struct PodOverrides {
     /// Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]

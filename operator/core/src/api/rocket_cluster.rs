@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::access::AccessSpec;
 use super::backup::{BackupSpec, RestoreSpec};
 use super::console::ConsoleSpec;
-use super::pod::PodSpec;
+use super::pod::PodOverrides;
 use super::scaling::ScaleInSpec;
 use super::security::SecuritySpec;
 use super::status::RocketClusterStatus;
@@ -85,7 +85,7 @@ pub const MAX_NAME_LENGTH: usize = 41;
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
     /// How the brokers work together. The numbers in a mode's name are its default size, not a limit.
-    pub mode: Mode,
+    pub mode: ClusterMode,
     /// The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
@@ -143,7 +143,7 @@ pub struct NetworkPolicySpec {
 
 /// How the brokers work together.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum ClusterMode {
     /// One broker.
     #[serde(rename = "single-master")]
     SingleMaster,
@@ -161,7 +161,7 @@ pub enum Mode {
     DLedger,
 }
 
-impl Mode {
+impl ClusterMode {
     /// The number of groups if the spec has none.
     pub fn default_groups(self) -> i32 {
         match self {
@@ -185,7 +185,7 @@ impl Mode {
     }
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for ClusterMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::SingleMaster => "single-master",
@@ -200,12 +200,12 @@ impl fmt::Display for Mode {
 /// Keys of a property file (`broker.conf`, `namesrv.conf`) with upstream's names. Values are text, numbers or booleans.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(transparent)]
-pub struct Properties(pub BTreeMap<String, serde_json::Value>);
+pub struct ConfigProperties(pub BTreeMap<String, serde_json::Value>);
 
 /// The most keys in `config`.
 const MAX_CONFIG_KEYS: u32 = 256;
 
-impl JsonSchema for Properties {
+impl JsonSchema for ConfigProperties {
     fn schema_name() -> std::borrow::Cow<'static, str> {
         "Properties".into()
     }
@@ -231,7 +231,7 @@ pub struct NameServerSpec {
     pub replicas: Option<i32>,
     /// Keys of namesrv.conf, with upstream's names.
     #[serde(default)]
-    pub config: Properties,
+    pub config: ConfigProperties,
     /// The volume for the file of the key-value tables.
     #[serde(default = "StorageSpec::name_server")]
     pub storage: StorageSpec,
@@ -240,7 +240,7 @@ pub struct NameServerSpec {
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pods.
     #[serde(default)]
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 /// The brokers.
@@ -279,7 +279,7 @@ pub struct BrokerSpec {
     pub name_prefix: String,
     /// Keys of broker.conf, with upstream's names.
     #[serde(default)]
-    pub config: Properties,
+    pub config: ConfigProperties,
     /// The volume for a broker's store.
     #[serde(default = "StorageSpec::broker")]
     pub storage: StorageSpec,
@@ -294,7 +294,7 @@ pub struct BrokerSpec {
     pub resources: Option<ResourceRequirements>,
     /// Settings of the pods.
     #[serde(default)]
-    pub pod: PodSpec,
+    pub pod: PodOverrides,
 }
 
 impl Default for BrokerSpec {
@@ -306,12 +306,12 @@ impl Default for BrokerSpec {
             replicas_per_group: None,
             fenced: Vec::new(),
             name_prefix: default_name_prefix(),
-            config: Properties::default(),
+            config: ConfigProperties::default(),
             storage: StorageSpec::broker(),
             backup: None,
             restore: None,
             resources: None,
-            pod: PodSpec::default(),
+            pod: PodOverrides::default(),
         }
     }
 }
@@ -341,28 +341,28 @@ pub struct StorageSpec {
     pub storage_class_name: Option<String>,
     /// Whether the volumes are kept when the RocketCluster is deleted.
     #[serde(default)]
-    pub when_deleted: Retention,
+    pub when_deleted: RetentionPolicy,
     /// Whether the volumes are kept when brokers or name servers are removed by scaling.
     #[serde(default)]
-    pub when_scaled: Retention,
+    pub when_scaled: RetentionPolicy,
 }
 
 impl StorageSpec {
-    fn of(size: &str) -> Self {
+    fn with_size(size: &str) -> Self {
         Self {
             size: size.to_owned(),
             storage_class_name: None,
-            when_deleted: Retention::default(),
-            when_scaled: Retention::default(),
+            when_deleted: RetentionPolicy::default(),
+            when_scaled: RetentionPolicy::default(),
         }
     }
 
     fn name_server() -> Self {
-        Self::of("1Gi")
+        Self::with_size("1Gi")
     }
 
     fn broker() -> Self {
-        Self::of("20Gi")
+        Self::with_size("20Gi")
     }
 }
 
@@ -374,7 +374,7 @@ impl Default for StorageSpec {
 
 /// Whether volumes are kept when their pods are removed.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Retention {
+pub enum RetentionPolicy {
     #[default]
     Retain,
     Delete,

@@ -6,8 +6,8 @@
 use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 
-use super::declared::DeclaredStatus;
-use super::rocket_cluster::Retention;
+use super::metadata_status::MetadataResourceStatus;
+use super::rocket_cluster::RetentionPolicy;
 
 /// A consumer group of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -18,7 +18,7 @@ use super::rocket_cluster::Retention;
     plural = "rocketconsumergroups",
     namespaced,
     doc = "A consumer group of a RocketCluster. It exists on every broker group.",
-    status = "DeclaredStatus",
+    status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -64,5 +64,5 @@ pub struct RocketConsumerGroupSpec {
     pub retry_queues: Option<i32>,
     /// Whether the group, its offsets, and its messages to be repeated are kept when this object is deleted.
     #[serde(default)]
-    pub when_deleted: Retention,
+    pub when_deleted: RetentionPolicy,
 }

@@ -7,8 +7,8 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::declared::DeclaredStatus;
-use super::rocket_cluster::Retention;
+use super::metadata_status::MetadataResourceStatus;
+use super::rocket_cluster::RetentionPolicy;
 
 /// A topic of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -19,7 +19,7 @@ use super::rocket_cluster::Retention;
     plural = "rockettopics",
     namespaced,
     doc = "A topic of a RocketCluster. It exists on every broker group.",
-    status = "DeclaredStatus",
+    status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -59,7 +59,7 @@ pub struct RocketTopicSpec {
     pub queues: Option<i32>,
     /// What clients may do. Default: ReadWrite for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub permission: Option<Permission>,
+    pub permission: Option<TopicPermission>,
     /// The kind of messages, which 5.x clients and tools check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_type: Option<MessageType>,
@@ -68,12 +68,12 @@ pub struct RocketTopicSpec {
     pub cleanup_policy: Option<CleanupPolicy>,
     /// Whether the topic and its messages are kept when this object is deleted.
     #[serde(default)]
-    pub when_deleted: Retention,
+    pub when_deleted: RetentionPolicy,
 }
 
 /// What clients may do with a topic.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Permission {
+pub enum TopicPermission {
     ReadWrite,
     ReadOnly,
     WriteOnly,

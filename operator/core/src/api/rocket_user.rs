@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::declared::DeclaredStatus;
+use super::metadata_status::MetadataResourceStatus;
 
 /// A user of a RocketCluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -18,7 +18,7 @@ use super::declared::DeclaredStatus;
     plural = "rocketusers",
     namespaced,
     doc = "A user of a RocketCluster, with permissions. The name and the password are in a Secret.",
-    status = "DeclaredStatus",
+    status = "MetadataResourceStatus",
     derive = "PartialEq",
     cel,
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -100,7 +100,7 @@ pub struct UserPermission {
     pub actions: Vec<UserAction>,
     /// Of two permissions for a request, the more specific one decides.
     #[serde(default)]
-    pub decision: Decision,
+    pub decision: PermissionDecision,
     /// Addresses and networks (10.0.0.0/8) from which the permission counts. Default: all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 50)))]
@@ -122,7 +122,7 @@ pub enum UserAction {
 
 /// Whether a permission allows or denies its actions.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Decision {
+pub enum PermissionDecision {
     #[default]
     Allow,
     Deny,

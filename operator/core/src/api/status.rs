@@ -160,7 +160,7 @@ pub struct WaitStatus {
 
 /// The role of a broker in its group.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum ReplicaRole {
     Master,
     Slave,
 }
@@ -175,7 +175,7 @@ pub struct BrokerStatus {
     pub pod: String,
     /// Master or slave; not set while its group has no master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<Role>,
+    pub role: Option<ReplicaRole>,
     /// The broker id; 0 is the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker_id: Option<i64>,

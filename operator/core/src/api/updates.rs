@@ -36,7 +36,7 @@ pub struct MaintenanceWindow {
     /// Days on which the window begins. Default: every day.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 7))]
-    pub days: Vec<Day>,
+    pub days: Vec<DayOfWeek>,
     /// Time of day at which it begins, such as 02:30.
     #[schemars(length(max = 5), regex(pattern = r"^([01][0-9]|2[0-3]):[0-5][0-9]$"))]
     pub start: String,
@@ -51,7 +51,7 @@ pub struct MaintenanceWindow {
 
 /// A day of the week.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Day {
+pub enum DayOfWeek {
     Mon,
     Tue,
     Wed,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// The folders that have the files, in the root of the repository.
-const FOLDERS: [&str; 2] = ["crds", "charts/rocketcluster-operator/files"];
+const OUTPUT_DIRS: [&str; 2] = ["crds", "charts/rocketcluster-operator/files"];
 
 fn main() -> ExitCode {
     match write() {
@@ -20,7 +20,7 @@ fn main() -> ExitCode {
 fn write() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     for (name, text) in operator_core::api::crd_files()? {
-        for folder in FOLDERS {
+        for folder in OUTPUT_DIRS {
             std::fs::write(root.join(folder).join(&name), &text)?;
         }
     }

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    BROKER_FAST_PORT, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, Component,
+    BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, BROKER_VIP_PORT, ClusterComponent,
     NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, broker_service, name_server_service, names,
 };
 use crate::access::ports;
@@ -40,7 +40,7 @@ pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
         NAME_SERVER_EXTERNAL_PORT,
         first,
     );
-    let mut services = vec![like(
+    let mut services = vec![derive_service(
         name_server_service(cluster),
         kind,
         access,
@@ -57,8 +57,8 @@ pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
                 port("remoting", BROKER_PORT, BROKER_PORT, chosen.map(|p| p.main)),
                 port(
                     "fast",
-                    BROKER_FAST_PORT,
-                    BROKER_FAST_PORT,
+                    BROKER_VIP_PORT,
+                    BROKER_VIP_PORT,
                     chosen.map(|p| p.fast),
                 ),
                 port(
@@ -69,14 +69,19 @@ pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
                 ),
             ];
             let own = broker_service(cluster, group, ordinal);
-            services.push(like(own, kind, access, open));
+            services.push(derive_service(own, kind, access, open));
         }
     }
     services
 }
 
 /// A Service with the same pods and labels as this one.
-fn like(own: Service, kind: &str, access: &AccessSpec, ports: Vec<ServicePort>) -> Service {
+fn derive_service(
+    own: Service,
+    kind: &str,
+    access: &AccessSpec,
+    ports: Vec<ServicePort>,
+) -> Service {
     let mut service = own;
     let name = service.metadata.name.take().unwrap_or_default();
     service.metadata.name = Some(names::external(&name));
@@ -99,16 +104,16 @@ fn like(own: Service, kind: &str, access: &AccessSpec, ports: Vec<ServicePort>) 
 /// The ports of a container that are also ports of its node.
 pub(super) fn host_port(
     cluster: &ValidatedCluster,
-    component: Component,
+    component: ClusterComponent,
     port: i32,
 ) -> Option<i32> {
     let access = cluster.access.as_ref()?;
     let open = match component {
-        Component::NameServer => port == NAME_SERVER_EXTERNAL_PORT,
-        Component::Broker => {
-            [BROKER_PORT, BROKER_FAST_PORT, BROKER_GRPC_EXTERNAL_PORT].contains(&port)
+        ClusterComponent::NameServer => port == NAME_SERVER_EXTERNAL_PORT,
+        ClusterComponent::Broker => {
+            [BROKER_PORT, BROKER_VIP_PORT, BROKER_GRPC_EXTERNAL_PORT].contains(&port)
         }
-        Component::Console => false,
+        ClusterComponent::Console => false,
     };
     (access.r#type == AccessType::HostPort && open).then_some(port)
 }

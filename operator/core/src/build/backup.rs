@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::pod::{container_security, pod_name, requests};
-use super::{BACKUP_PORT, CLAIM, DATA_FOLDER, STORE_FOLDER, meta, names};
-use crate::api::Mode;
+use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
+use crate::api::ClusterMode;
 use crate::validate::ValidatedCluster;
 
 /// Name of the sidecar.
 pub const BACKUP: &str = "backup";
 /// Name of the init container and of its volume.
 pub const RESTORE: &str = "restore";
-/// Where the init container has [`restored`].
-const RESTORED_FOLDER: &str = "/etc/restored";
+/// Where the init container has [`restore_config_map`].
+const RESTORED_DIR: &str = "/etc/restored";
 const RESTORED_KEY: &str = "done";
 /// The key with the number of broker groups that begin with a backup.
 pub const GROUPS_KEY: &str = "groups";
@@ -27,7 +27,7 @@ pub(super) fn sidecar(cluster: &ValidatedCluster) -> Option<Container> {
     let (image, spec) = cluster.broker.backup.as_ref()?;
     let mut args = vec![
         "create".to_owned(),
-        format!("--store={STORE_FOLDER}"),
+        format!("--store={STORE_DIR}"),
         format!("--to={}/{}/$(POD_NAME)", spec.to, cluster.namespace),
         format!("--every={}", spec.every),
         format!("--listen=0.0.0.0:{BACKUP_PORT}"),
@@ -42,14 +42,14 @@ pub(super) fn sidecar(cluster: &ValidatedCluster) -> Option<Container> {
         protocol: Some("TCP".to_owned()),
         ..ContainerPort::default()
     }]);
-    let secret = super::security::secret_of_operator(cluster);
+    let secret = super::security::operator_secret_env(cluster);
     container.env.get_or_insert_default().extend(secret);
     let mounts = container.volume_mounts.iter_mut().flatten();
     mounts.for_each(|mount| mount.read_only = Some(true));
     Some(container)
 }
 
-pub(super) fn init(cluster: &ValidatedCluster) -> Option<Container> {
+pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
     let (image, spec) = cluster.broker.restore.as_ref()?;
     let namespace = spec.namespace.as_ref().unwrap_or(&cluster.namespace);
     let mut args = vec![
@@ -60,10 +60,10 @@ pub(super) fn init(cluster: &ValidatedCluster) -> Option<Container> {
             spec.cluster.as_ref().unwrap_or(&cluster.name)
         ),
         "--pod=$(POD_NAME)".to_owned(),
-        format!("--to={STORE_FOLDER}"),
+        format!("--to={STORE_DIR}"),
     ];
-    args.push(format!("--unless={RESTORED_FOLDER}/{RESTORED_KEY}"));
-    if cluster.mode == Mode::DLedger {
+    args.push(format!("--unless={RESTORED_DIR}/{RESTORED_KEY}"));
+    if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
     }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
@@ -83,7 +83,7 @@ pub(super) fn init(cluster: &ValidatedCluster) -> Option<Container> {
         .get_or_insert_default()
         .push(VolumeMount {
             name: RESTORE.to_owned(),
-            mount_path: RESTORED_FOLDER.to_owned(),
+            mount_path: RESTORED_DIR.to_owned(),
             read_only: Some(true),
             ..VolumeMount::default()
         });
@@ -93,13 +93,18 @@ pub(super) fn init(cluster: &ValidatedCluster) -> Option<Container> {
 /// The ConfigMap that tells the init containers how many groups begin with a backup, and later that the cluster has begun. If
 /// the volume of a master is lost then, its slaves have newer messages than the backup. The pod template must not change for
 /// this, or all brokers would restart.
-pub(super) fn restored(cluster: &ValidatedCluster) -> Option<ConfigMap> {
+pub(super) fn restore_config_map(cluster: &ValidatedCluster) -> Option<ConfigMap> {
     cluster.broker.restore.as_ref()?;
     let done = (RESTORED_KEY.to_owned(), String::new());
     let groups = (GROUPS_KEY.to_owned(), cluster.broker.groups.to_string());
     let data = [groups].into_iter();
     Some(ConfigMap {
-        metadata: meta(cluster, names::restored(&cluster.name), None, None),
+        metadata: meta(
+            cluster,
+            names::restore_config_map(&cluster.name),
+            None,
+            None,
+        ),
         data: Some(
             data.chain(cluster.broker.restored.then_some(done))
                 .collect(),
@@ -113,7 +118,7 @@ pub(super) fn volume(cluster: &ValidatedCluster) -> Option<Volume> {
     cluster.broker.restore.as_ref().map(|_| Volume {
         name: RESTORE.to_owned(),
         config_map: Some(ConfigMapVolumeSource {
-            name: names::restored(&cluster.name),
+            name: names::restore_config_map(&cluster.name),
             optional: Some(true),
             ..ConfigMapVolumeSource::default()
         }),
@@ -152,7 +157,7 @@ fn container(
         security_context: Some(container_security()),
         volume_mounts: Some(vec![VolumeMount {
             name: CLAIM.to_owned(),
-            mount_path: DATA_FOLDER.to_owned(),
+            mount_path: DATA_DIR.to_owned(),
             ..VolumeMount::default()
         }]),
         ..Container::default()

@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 
 use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT,
-    BROKER_RAFT_PORT, DATA_FOLDER, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
-    NAME_SERVER_PORT, STORE_FOLDER, configured_role, names,
+    BROKER_RAFT_PORT, DATA_DIR, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT,
+    STORE_DIR, configured_role, names,
 };
-use crate::api::{Mode, Role};
+use crate::api::{ClusterMode, ReplicaRole};
 use crate::keys;
 use crate::validate::ValidatedCluster;
 
@@ -19,7 +19,7 @@ pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
         ("httpPort".to_owned(), NAME_SERVER_HTTP_PORT.to_string()),
         (
             "kvConfigPath".to_owned(),
-            format!("{DATA_FOLDER}/namesrv/kvConfig.json"),
+            format!("{DATA_DIR}/namesrv/kvConfig.json"),
         ),
     ];
     if cluster.access.is_some() {
@@ -68,9 +68,9 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
     match configured_role(cluster.mode, ordinal) {
         Some(role) => {
             let in_file = match (role, cluster.mode) {
-                (Role::Slave, _) => "SLAVE",
-                (Role::Master, Mode::MasterSlaveSync) => "SYNC_MASTER",
-                (Role::Master, _) => "ASYNC_MASTER",
+                (ReplicaRole::Slave, _) => "SLAVE",
+                (ReplicaRole::Master, ClusterMode::MasterSlaveSync) => "SYNC_MASTER",
+                (ReplicaRole::Master, _) => "ASYNC_MASTER",
             };
             pairs.push(("brokerId".to_owned(), ordinal.to_string()));
             pairs.push(("brokerRole".to_owned(), in_file.to_owned()));
@@ -90,7 +90,7 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
         ("listenPort".to_owned(), BROKER_PORT.to_string()),
         ("httpPort".to_owned(), BROKER_HTTP_PORT.to_string()),
         ("grpcServerPort".to_owned(), BROKER_GRPC_PORT.to_string()),
-        ("storePathRootDir".to_owned(), STORE_FOLDER.to_owned()),
+        ("storePathRootDir".to_owned(), STORE_DIR.to_owned()),
         (
             "shutdownDrainMs".to_owned(),
             cluster.broker.shutdown_drain_ms.to_string(),
@@ -100,10 +100,10 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
         let port = BROKER_GRPC_EXTERNAL_PORT.to_string();
         pairs.push(("externalGrpcServerPort".to_owned(), port));
     }
-    if cluster.mode != Mode::DLedger {
+    if cluster.mode != ClusterMode::DLedger {
         pairs.push(("haListenPort".to_owned(), BROKER_HA_PORT.to_string()));
     }
-    if configured_role(cluster.mode, ordinal) == Some(Role::Slave) {
+    if configured_role(cluster.mode, ordinal) == Some(ReplicaRole::Slave) {
         let master = names::broker_pod_host(&cluster.name, &cluster.namespace, group, 0);
         pairs.push((
             "haMasterAddress".to_owned(),
@@ -118,7 +118,7 @@ pub fn broker_conf(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Stri
     );
     let pod = names::broker_pod(&cluster.name, group, ordinal);
     let mut below: Vec<(String, String)> = broker_dynamic(cluster, &pod).into_iter().collect();
-    if cluster.mode == Mode::DLedger {
+    if cluster.mode == ClusterMode::DLedger {
         below.push(("dLegerPeers".to_owned(), peers(cluster, group)));
     }
     let mut text = write_properties(&pairs);
@@ -148,14 +148,14 @@ pub fn broker_dynamic(cluster: &ValidatedCluster, pod: &str) -> BTreeMap<String,
     }
     let closed = names::group_of(pod).is_some_and(|g| cluster.broker.closed.contains_key(&g));
     if closed || cluster.broker.fenced.contains(pod) {
-        dynamic.insert(PERMISSION.to_owned(), ONLY_READ.to_owned());
+        dynamic.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
     }
     dynamic
 }
 
 /// The permission of a whole broker: a sum of 2 (write) and 4 (read).
 pub const PERMISSION: &str = "brokerPermission";
-pub const ONLY_READ: &str = "4";
+pub const PERM_READ_ONLY: &str = "4";
 
 const SLAVE_READ: &str = "slaveReadEnable";
 

@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::{CONSOLE_PORT, Component, NAME_SERVER_PORT, meta, names, pod, ports, selector};
+use super::{CONSOLE_PORT, ClusterComponent, NAME_SERVER_PORT, meta, names, pod, ports, selector};
 use crate::api;
 use crate::validate::{ValidatedCluster, ValidatedConsole};
 
@@ -18,7 +18,7 @@ const GRACE_SECONDS: i64 = 10;
 pub(super) const PORT_NAME: &str = "console";
 
 /// Adds the objects of the console.
-pub(super) fn add(cluster: &ValidatedCluster, objects: &mut super::Objects) {
+pub(super) fn add(cluster: &ValidatedCluster, objects: &mut super::ClusterObjects) {
     let Some(console) = &cluster.console else {
         return;
     };
@@ -31,9 +31,9 @@ pub(super) fn add(cluster: &ValidatedCluster, objects: &mut super::Objects) {
 }
 
 fn deployment(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Deployment {
-    let template = pod::template(&pod::Pod {
+    let template = pod::template(&pod::PodTemplateParams {
         cluster,
-        component: Component::Console,
+        component: ClusterComponent::Console,
         group: None,
         config_map: None,
         args: arguments(cluster, console),
@@ -50,14 +50,18 @@ fn deployment(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Deploym
         metadata: meta(
             cluster,
             names::console(&cluster.name),
-            Some(Component::Console),
+            Some(ClusterComponent::Console),
             None,
         ),
         spec: Some(DeploymentSpec {
             // A form is accepted only by the process that made its page.
             replicas: Some(i32::from(!cluster.hibernated)),
             selector: LabelSelector {
-                match_labels: Some(selector(&cluster.name, Some(Component::Console), None)),
+                match_labels: Some(selector(
+                    &cluster.name,
+                    Some(ClusterComponent::Console),
+                    None,
+                )),
                 ..LabelSelector::default()
             },
             template,
@@ -92,7 +96,7 @@ fn arguments(cluster: &ValidatedCluster, console: &ValidatedConsole) -> Vec<Stri
 }
 
 /// The path without a slash at its end; empty for the root.
-fn base_path(ingress: &api::IngressSpec) -> &str {
+fn base_path(ingress: &api::ConsoleIngressSpec) -> &str {
     ingress.path.trim_end_matches('/')
 }
 
@@ -101,12 +105,16 @@ fn service(cluster: &ValidatedCluster) -> Service {
         metadata: meta(
             cluster,
             names::console(&cluster.name),
-            Some(Component::Console),
+            Some(ClusterComponent::Console),
             None,
         ),
         spec: Some(ServiceSpec {
             type_: Some("ClusterIP".to_owned()),
-            selector: Some(selector(&cluster.name, Some(Component::Console), None)),
+            selector: Some(selector(
+                &cluster.name,
+                Some(ClusterComponent::Console),
+                None,
+            )),
             ports: Some(ports(&[(PORT_NAME, CONSOLE_PORT)])),
             ..ServiceSpec::default()
         }),
@@ -114,9 +122,9 @@ fn service(cluster: &ValidatedCluster) -> Service {
     }
 }
 
-fn ingress_of(cluster: &ValidatedCluster, spec: &api::IngressSpec) -> Ingress {
+fn ingress_of(cluster: &ValidatedCluster, spec: &api::ConsoleIngressSpec) -> Ingress {
     let name = names::console(&cluster.name);
-    let mut metadata = meta(cluster, name.clone(), Some(Component::Console), None);
+    let mut metadata = meta(cluster, name.clone(), Some(ClusterComponent::Console), None);
     metadata.annotations = Some(spec.annotations.clone()).filter(|all| !all.is_empty());
     let path = HTTPIngressPath {
         path: Some(match base_path(spec) {

@@ -27,16 +27,16 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::api::{AccessType, GROUP, Mode, Role, VERSION};
+use crate::api::{AccessType, ClusterMode, GROUP, ReplicaRole, VERSION};
 use crate::validate::ValidatedCluster;
 
 pub use backup::{BACKUP, GROUPS_KEY, RESTORE};
 pub(crate) use config::with_dynamic_part;
 pub use config::{
-    DYNAMIC_MARK, ONLY_READ, PERMISSION, broker_conf, broker_dynamic, config_hash,
+    DYNAMIC_MARK, PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, config_hash,
     name_server_conf, raft_address, write_properties,
 };
-pub use security::{TLS_VOLUMES, enforces_users, signs_of, tls_of};
+pub use security::{TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of};
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
@@ -45,7 +45,7 @@ pub const NAME_SERVER_EXTERNAL_PORT: i32 = 9878;
 /// Main port of a broker.
 pub const BROKER_PORT: i32 = 10911;
 /// Fast port of a broker, which serves everything but pulls.
-pub const BROKER_FAST_PORT: i32 = 10909;
+pub const BROKER_VIP_PORT: i32 = 10909;
 /// Port of a broker for gRPC clients. Clients rely on its distance from the main port, which is the same on all brokers.
 pub const BROKER_GRPC_PORT: i32 = 8081;
 /// Port of a broker for gRPC clients outside of the Kubernetes cluster.
@@ -83,7 +83,7 @@ pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 /// The operator's version that made a StatefulSet's pod template and configuration.
 pub const ANNOTATION_VERSION: &str = "rocketcluster.io/operator-version";
 /// Fingerprint of the spec that they were made from ([`crate::asked`]).
-pub const ANNOTATION_ASKED: &str = "rocketcluster.io/asked";
+pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/asked";
 /// The pod template as it was applied. A later version of the operator keeps it until the cluster's turn, and manual
 /// changes are undone with it.
 pub const ANNOTATION_TEMPLATE: &str = "rocketcluster.io/pod-template";
@@ -102,23 +102,23 @@ pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";
 pub const ANNOTATION_REBUILD: &str = "rocketcluster.io/rebuild";
 
 /// Path of the configuration files in a pod.
-pub const CONFIG_FOLDER: &str = "/etc/rocketmq";
+pub const CONFIG_DIR: &str = "/etc/rocketmq";
 /// Path of the volume in a pod.
-pub const DATA_FOLDER: &str = "/data";
+pub const DATA_DIR: &str = "/data";
 /// Path of a broker's store in a pod.
-pub const STORE_FOLDER: &str = "/data/store";
+pub const STORE_DIR: &str = "/data/store";
 /// Name of the claim template.
 pub const CLAIM: &str = "data";
 
 /// The kind of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Component {
+pub enum ClusterComponent {
     NameServer,
     Broker,
     Console,
 }
 
-impl Component {
+impl ClusterComponent {
     /// The value of [`LABEL_COMPONENT`].
     pub fn as_str(self) -> &'static str {
         match self {
@@ -131,7 +131,7 @@ impl Component {
 
 /// All objects of a cluster, in the order in which they are applied.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Objects {
+pub struct ClusterObjects {
     pub service_accounts: Vec<ServiceAccount>,
     pub config_maps: Vec<ConfigMap>,
     pub services: Vec<Service>,
@@ -144,7 +144,7 @@ pub struct Objects {
     pub ingresses: Vec<Ingress>,
 }
 
-impl Objects {
+impl ClusterObjects {
     /// The configuration file with which a pod should run.
     pub fn config_of(&self, pod: &str) -> Option<&str> {
         let key = format!("{pod}.conf");
@@ -156,8 +156,8 @@ impl Objects {
 }
 
 /// Builds all objects of a cluster.
-pub fn build(cluster: &ValidatedCluster) -> Objects {
-    let mut objects = Objects {
+pub fn build(cluster: &ValidatedCluster) -> ClusterObjects {
+    let mut objects = ClusterObjects {
         service_accounts: service_accounts(cluster),
         config_maps: vec![name_server_config_map(cluster)],
         services: vec![
@@ -167,7 +167,7 @@ pub fn build(cluster: &ValidatedCluster) -> Objects {
         pod_disruption_budgets: vec![disruption_budget(
             cluster,
             names::name_server(&cluster.name),
-            Component::NameServer,
+            ClusterComponent::NameServer,
             None,
         )],
         network_policies: network_policy::build(cluster).into_iter().collect(),
@@ -186,7 +186,7 @@ pub fn build(cluster: &ValidatedCluster) -> Objects {
         objects.pod_disruption_budgets.push(disruption_budget(
             cluster,
             names::broker_group(&cluster.name, group),
-            Component::Broker,
+            ClusterComponent::Broker,
             Some(group),
         ));
         objects
@@ -194,7 +194,9 @@ pub fn build(cluster: &ValidatedCluster) -> Objects {
             .push(stateful_set::broker(cluster, group));
     }
     // Behind those that belong to StatefulSets.
-    objects.config_maps.extend(backup::restored(cluster));
+    objects
+        .config_maps
+        .extend(backup::restore_config_map(cluster));
     objects.services.extend(access::services(cluster));
     console::add(cluster, &mut objects);
     for (set, files) in objects.stateful_sets.iter_mut().zip(&objects.config_maps) {
@@ -207,13 +209,18 @@ pub fn build(cluster: &ValidatedCluster) -> Objects {
             None => &cluster.asked.name_server,
             Some(_) => &cluster.asked.broker,
         };
-        note_origin(set, files, asked, &cluster.operator_version);
+        annotate_origin(set, files, asked, &cluster.operator_version);
     }
     objects
 }
 
 /// Stores in a StatefulSet what it was made from. Its ConfigMap has the same name.
-pub(crate) fn note_origin(set: &mut StatefulSet, files: &ConfigMap, asked: &str, version: &str) {
+pub(crate) fn annotate_origin(
+    set: &mut StatefulSet,
+    files: &ConfigMap,
+    asked: &str,
+    version: &str,
+) {
     // Types of k8s-openapi always serialize.
     let template = set.spec.as_ref().map(|spec| &spec.template);
     let template = serde_json::to_string(&template).unwrap_or_default();
@@ -221,7 +228,7 @@ pub(crate) fn note_origin(set: &mut StatefulSet, files: &ConfigMap, asked: &str,
     let hashes: Vec<String> = texts.map(|text| config_hash(text.as_bytes())).collect();
     let notes = [
         (ANNOTATION_VERSION, version.to_owned()),
-        (ANNOTATION_ASKED, asked.to_owned()),
+        (ANNOTATION_SPEC_HASH, asked.to_owned()),
         (ANNOTATION_TEMPLATE, template),
         (ANNOTATION_FILES, hashes.join(",")),
     ];
@@ -230,18 +237,18 @@ pub(crate) fn note_origin(set: &mut StatefulSet, files: &ConfigMap, asked: &str,
 }
 
 /// The role of a broker by its ordinal; `None` in a dledger group, whose master is elected.
-pub fn configured_role(mode: Mode, ordinal: i32) -> Option<Role> {
+pub fn configured_role(mode: ClusterMode, ordinal: i32) -> Option<ReplicaRole> {
     match (mode, ordinal) {
-        (Mode::DLedger, _) => None,
-        (_, 0) => Some(Role::Master),
-        _ => Some(Role::Slave),
+        (ClusterMode::DLedger, _) => None,
+        (_, 0) => Some(ReplicaRole::Master),
+        _ => Some(ReplicaRole::Slave),
     }
 }
 
 /// The port on which the brokers of a group reach each other, with its name.
-pub(crate) fn replication_port(mode: Mode) -> (&'static str, i32) {
+pub(crate) fn replication_port(mode: ClusterMode) -> (&'static str, i32) {
     match mode {
-        Mode::DLedger => ("raft", BROKER_RAFT_PORT),
+        ClusterMode::DLedger => ("raft", BROKER_RAFT_PORT),
         _ => ("ha", BROKER_HA_PORT),
     }
 }
@@ -249,7 +256,7 @@ pub(crate) fn replication_port(mode: Mode) -> (&'static str, i32) {
 /// Labels with the cluster and the purpose of an object.
 pub fn labels(
     cluster: &ValidatedCluster,
-    component: Option<Component>,
+    component: Option<ClusterComponent>,
     group: Option<i32>,
 ) -> BTreeMap<String, String> {
     let mut labels = cluster.labels.clone();
@@ -275,7 +282,7 @@ pub fn labels(
 /// The labels by which pods are selected. They are part of every StatefulSet and can never change.
 pub fn selector(
     cluster: &str,
-    component: Option<Component>,
+    component: Option<ClusterComponent>,
     group: Option<i32>,
 ) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::from([(LABEL_CLUSTER.to_owned(), cluster.to_owned())]);
@@ -292,7 +299,7 @@ pub fn selector(
 fn meta(
     cluster: &ValidatedCluster,
     name: String,
-    component: Option<Component>,
+    component: Option<ClusterComponent>,
     group: Option<i32>,
 ) -> ObjectMeta {
     ObjectMeta {
@@ -333,7 +340,7 @@ fn service_accounts(cluster: &ValidatedCluster) -> Vec<ServiceAccount> {
 fn config_map(
     cluster: &ValidatedCluster,
     name: String,
-    component: Component,
+    component: ClusterComponent,
     group: Option<i32>,
     data: BTreeMap<String, String>,
 ) -> ConfigMap {
@@ -365,7 +372,7 @@ fn name_server_config_map(cluster: &ValidatedCluster) -> ConfigMap {
     config_map(
         cluster,
         names::name_server(&cluster.name),
-        Component::NameServer,
+        ClusterComponent::NameServer,
         None,
         files,
     )
@@ -383,7 +390,7 @@ fn broker_config_map(cluster: &ValidatedCluster, group: i32) -> ConfigMap {
     let mut map = config_map(
         cluster,
         names::broker_group(&cluster.name, group),
-        Component::Broker,
+        ClusterComponent::Broker,
         Some(group),
         files,
     );
@@ -429,12 +436,16 @@ fn name_server_service(cluster: &ValidatedCluster) -> Service {
         metadata: meta(
             cluster,
             names::name_server(&cluster.name),
-            Some(Component::NameServer),
+            Some(ClusterComponent::NameServer),
             None,
         ),
         spec: Some(ServiceSpec {
             type_: Some("ClusterIP".to_owned()),
-            selector: Some(selector(&cluster.name, Some(Component::NameServer), None)),
+            selector: Some(selector(
+                &cluster.name,
+                Some(ClusterComponent::NameServer),
+                None,
+            )),
             ports: Some(ports(&[("remoting", NAME_SERVER_PORT)])),
             ..ServiceSpec::default()
         }),
@@ -449,14 +460,18 @@ fn name_server_nodes_service(cluster: &ValidatedCluster) -> Service {
         metadata: meta(
             cluster,
             names::name_server_nodes(&cluster.name),
-            Some(Component::NameServer),
+            Some(ClusterComponent::NameServer),
             None,
         ),
         spec: Some(ServiceSpec {
             type_: Some("ClusterIP".to_owned()),
             cluster_ip: Some("None".to_owned()),
             publish_not_ready_addresses: Some(true),
-            selector: Some(selector(&cluster.name, Some(Component::NameServer), None)),
+            selector: Some(selector(
+                &cluster.name,
+                Some(ClusterComponent::NameServer),
+                None,
+            )),
             ports: Some(ports(&[
                 ("remoting", NAME_SERVER_PORT),
                 ("http", NAME_SERVER_HTTP_PORT),
@@ -473,7 +488,7 @@ fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
         metadata: meta(
             cluster,
             names::broker_group(&cluster.name, group),
-            Some(Component::Broker),
+            Some(ClusterComponent::Broker),
             Some(group),
         ),
         spec: Some(ServiceSpec {
@@ -482,7 +497,7 @@ fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
             publish_not_ready_addresses: Some(true),
             selector: Some(selector(
                 &cluster.name,
-                Some(Component::Broker),
+                Some(ClusterComponent::Broker),
                 Some(group),
             )),
             ports: Some(ports(&[
@@ -502,7 +517,7 @@ fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
 fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Service {
     let mut open = vec![
         ("remoting", BROKER_PORT),
-        ("fast", BROKER_FAST_PORT),
+        ("fast", BROKER_VIP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
     // A proxy of the user's connects to this Service.
@@ -514,14 +529,14 @@ fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Servi
         open.push(("grpc-external", BROKER_GRPC_EXTERNAL_PORT));
     }
     // Name servers announce a master's replication port under this address. Stock slaves use it.
-    if cluster.mode != Mode::DLedger {
+    if cluster.mode != ClusterMode::DLedger {
         open.push(("ha", BROKER_HA_PORT));
     }
     let pod = names::broker_pod(&cluster.name, group, ordinal);
-    let mut selects = selector(&cluster.name, Some(Component::Broker), Some(group));
+    let mut selects = selector(&cluster.name, Some(ClusterComponent::Broker), Some(group));
     selects.insert("statefulset.kubernetes.io/pod-name".to_owned(), pod.clone());
     Service {
-        metadata: meta(cluster, pod, Some(Component::Broker), Some(group)),
+        metadata: meta(cluster, pod, Some(ClusterComponent::Broker), Some(group)),
         spec: Some(ServiceSpec {
             type_: Some("ClusterIP".to_owned()),
             publish_not_ready_addresses: Some(true),
@@ -539,7 +554,7 @@ fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Servi
 fn disruption_budget(
     cluster: &ValidatedCluster,
     name: String,
-    component: Component,
+    component: ClusterComponent,
     group: Option<i32>,
 ) -> PodDisruptionBudget {
     PodDisruptionBudget {

@@ -67,12 +67,12 @@ pub fn network_policy(cluster: &str) -> String {
 }
 
 /// Name of the ConfigMap for brokers that begin with a backup.
-pub fn restored(cluster: &str) -> String {
+pub fn restore_config_map(cluster: &str) -> String {
     format!("{cluster}-rocketmq-restored")
 }
 
 /// Name of the ConfigMap with the topics and consumer groups that are deleted with their objects.
-pub fn noted_topics(cluster: &str) -> String {
+pub fn deletion_list(cluster: &str) -> String {
     format!("{cluster}-rocketmq-topics")
 }
 
@@ -93,7 +93,7 @@ pub fn internal_secret(cluster: &str, number: i32) -> String {
 }
 
 /// The number for which [`internal_secret`] has made this name.
-pub(super) fn number_of(internal_secret: &str) -> Option<i32> {
+pub(super) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
     match internal_secret.rsplit_once(INTERNAL)?.1 {
         "" => Some(1),
         number => number.strip_prefix('-')?.parse().ok(),
@@ -111,7 +111,7 @@ pub fn tls_secret(cluster: &str) -> String {
 }
 
 /// Name of the Secret with the authority that signs the servers' certificate.
-pub fn authority_secret(cluster: &str) -> String {
+pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-ca")
 }
 

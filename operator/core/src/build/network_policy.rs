@@ -10,9 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    BACKUP_PORT, BROKER_FAST_PORT, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT,
-    BROKER_PORT, CONSOLE_PORT, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT,
-    meta, names, selector,
+    BACKUP_PORT, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT,
+    BROKER_VIP_PORT, CONSOLE_PORT, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT,
+    NAME_SERVER_PORT, meta, names, selector,
 };
 use crate::validate::ValidatedCluster;
 
@@ -41,7 +41,7 @@ pub(super) fn build(cluster: &ValidatedCluster) -> Option<NetworkPolicy> {
     let mut client_ports = vec![
         NAME_SERVER_PORT,
         BROKER_PORT,
-        BROKER_FAST_PORT,
+        BROKER_VIP_PORT,
         BROKER_GRPC_PORT,
     ];
     if cluster.access.is_some() {

@@ -14,8 +14,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    CLAIM, CONFIG_FOLDER, Component, DATA_FOLDER, access, backup, console, labels, names, security,
-    selector,
+    CLAIM, CONFIG_DIR, ClusterComponent, DATA_DIR, access, backup, console, labels, names,
+    security, selector,
 };
 use crate::api::{self, AntiAffinity};
 use crate::validate::ValidatedCluster;
@@ -23,9 +23,9 @@ use crate::validate::ValidatedCluster;
 /// Time limit for a start in seconds. After a crash, a large log has to be read again.
 const STARTUP_SECONDS: i32 = 3_600;
 
-pub(super) struct Pod<'a> {
+pub(super) struct PodTemplateParams<'a> {
     pub(super) cluster: &'a ValidatedCluster,
-    pub(super) component: Component,
+    pub(super) component: ClusterComponent,
     pub(super) group: Option<i32>,
     /// The ConfigMap with the files of a server, which also has a volume. The console has neither.
     pub(super) config_map: Option<String>,
@@ -34,21 +34,24 @@ pub(super) struct Pod<'a> {
     pub(super) ports: &'a [(&'a str, i32)],
     pub(super) grace_seconds: i64,
     pub(super) resources: ResourceRequirements,
-    pub(super) overrides: &'a api::PodSpec,
+    pub(super) overrides: &'a api::PodOverrides,
 }
 
-pub(super) fn template(pod: &Pod<'_>) -> PodTemplateSpec {
+pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
     let overrides = pod.overrides;
     let (backup, restore) = match pod.component {
-        Component::Broker => (backup::sidecar(pod.cluster), backup::init(pod.cluster)),
-        Component::NameServer | Component::Console => (None, None),
+        ClusterComponent::Broker => (
+            backup::sidecar(pod.cluster),
+            backup::init_container(pod.cluster),
+        ),
+        ClusterComponent::NameServer | ClusterComponent::Console => (None, None),
     };
     let mut all_labels = overrides.labels.clone();
     all_labels.extend(labels(pod.cluster, Some(pod.component), pod.group));
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
             labels: Some(all_labels),
-            annotations: some(overrides.annotations.clone()),
+            annotations: non_empty(overrides.annotations.clone()),
             ..ObjectMeta::default()
         }),
         spec: Some(PodSpec {
@@ -69,7 +72,7 @@ pub(super) fn template(pod: &Pod<'_>) -> PodTemplateSpec {
                 .topology_spread_constraints
                 .clone()
                 .or_else(|| default_spread(pod)),
-            node_selector: some(overrides.node_selector.clone()),
+            node_selector: non_empty(overrides.node_selector.clone()),
             tolerations: Some(overrides.tolerations.clone()).filter(|list| !list.is_empty()),
             priority_class_name: overrides.priority_class_name.clone(),
             image_pull_secrets: Some(overrides.image_pull_secrets.clone())
@@ -85,7 +88,7 @@ pub(super) fn template(pod: &Pod<'_>) -> PodTemplateSpec {
     }
 }
 
-fn some(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
+fn non_empty(map: BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
     Some(map).filter(|map| !map.is_empty())
 }
 
@@ -100,8 +103,8 @@ pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
     }
 }
 
-fn container(pod: &Pod<'_>) -> Container {
-    let is_console = pod.component == Component::Console;
+fn container(pod: &PodTemplateParams<'_>) -> Container {
+    let is_console = pod.component == ClusterComponent::Console;
     let mut env = vec![pod_name()];
     // A user may give the console another user.
     let given = |name: &String| pod.overrides.env.iter().any(|env| env.name == *name);
@@ -113,13 +116,13 @@ fn container(pod: &Pod<'_>) -> Container {
         Some(_) => vec![
             VolumeMount {
                 name: "config".to_owned(),
-                mount_path: CONFIG_FOLDER.to_owned(),
+                mount_path: CONFIG_DIR.to_owned(),
                 read_only: Some(true),
                 ..VolumeMount::default()
             },
             VolumeMount {
                 name: CLAIM.to_owned(),
-                mount_path: DATA_FOLDER.to_owned(),
+                mount_path: DATA_DIR.to_owned(),
                 ..VolumeMount::default()
             },
         ],
@@ -236,9 +239,9 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
 
 /// Keeps pods on different nodes: with `Required` the brokers of a group, or the name servers, never share a node. All
 /// other pods of the same kind share a node only if there are not enough.
-fn default_affinity(pod: &Pod<'_>) -> Option<Affinity> {
+fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     // There is only one.
-    if pod.component == Component::Console {
+    if pod.component == ClusterComponent::Console {
         return None;
     }
     let apart = |group: Option<i32>| PodAffinityTerm {
@@ -273,7 +276,7 @@ fn default_affinity(pod: &Pod<'_>) -> Option<Affinity> {
     })
 }
 
-fn default_spread(pod: &Pod<'_>) -> Option<Vec<TopologySpreadConstraint>> {
+fn default_spread(pod: &PodTemplateParams<'_>) -> Option<Vec<TopologySpreadConstraint>> {
     let one = TopologySpreadConstraint {
         max_skew: 1,
         topology_key: "topology.kubernetes.io/zone".to_owned(),
@@ -284,10 +287,10 @@ fn default_spread(pod: &Pod<'_>) -> Option<Vec<TopologySpreadConstraint>> {
         }),
         ..TopologySpreadConstraint::default()
     };
-    (pod.component != Component::Console).then(|| vec![one])
+    (pod.component != ClusterComponent::Console).then(|| vec![one])
 }
 
-fn volumes(pod: &Pod<'_>) -> Vec<Volume> {
+fn volumes(pod: &PodTemplateParams<'_>) -> Vec<Volume> {
     let config = pod.config_map.as_ref().map(|name| Volume {
         name: "config".to_owned(),
         config_map: Some(ConfigMapVolumeSource {
@@ -297,7 +300,7 @@ fn volumes(pod: &Pod<'_>) -> Vec<Volume> {
         ..Volume::default()
     });
     let mut volumes: Vec<Volume> = config.into_iter().collect();
-    if pod.component == Component::Broker {
+    if pod.component == ClusterComponent::Broker {
         volumes.extend(backup::volume(pod.cluster));
     }
     volumes.extend(security::volumes(pod.cluster, pod.component).map(|(volume, _)| volume));

@@ -5,42 +5,43 @@ use k8s_openapi::api::core::v1::{
     VolumeMount,
 };
 
-use super::{Component, names};
+use super::{ClusterComponent, names};
 use crate::api::SecurityMode;
 use crate::security::{
-    AUTHORITY, BROKERS_USER, CERTIFICATE, FIRST_USER, PASSWORD, PRIVATE_KEY, Signs, Tls, USERNAME,
+    BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, INITIAL_USER, PASSWORD, PRIVATE_KEY,
+    PasswordRotation, TlsSettings, USERNAME,
 };
 use crate::validate::ValidatedCluster;
 
 /// The volume with the certificates.
-const VOLUME: &str = "rocketmq-tls";
+const TLS_VOLUME: &str = "rocketmq-tls";
 /// Its path in a pod.
-const FOLDER: &str = "/etc/rocketmq-tls";
-/// The volume with the authority of [`Tls::extra_ca`], and its path in a pod.
+const TLS_DIR: &str = "/etc/rocketmq-tls";
+/// The volume with the authority of [`TlsSettings::extra_ca`], and its path in a pod.
 const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
 const EXTRA_CA_DIRECTORY: &str = "/etc/rocketmq-extra-ca";
 /// The names of all volumes with certificates.
-pub const TLS_VOLUMES: [&str; 2] = [VOLUME, EXTRA_CA_VOLUME];
+pub const TLS_VOLUMES: [&str; 2] = [TLS_VOLUME, EXTRA_CA_VOLUME];
 const ENFORCING: &str = "-Dtls.server.mode=enforcing";
 const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
-const CHECKING: &str = "-Dtls.server.authPeers=true";
+const VERIFY_PEERS: &str = "-Dtls.server.authPeers=true";
 
 /// With these variables, a broker refuses requests without a user or without the permission.
-const ENFORCING_USERS: [&str; 2] = [
+const ENFORCE_AUTH_ENV: [&str; 2] = [
     "ROCKETMQ_AUTHENTICATION_ENABLED",
     "ROCKETMQ_AUTHORIZATION_ENABLED",
 ];
 
 /// The variables with the user as which a broker signs, and with another one that it knows.
-const SIGNS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
-const KNOWS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
+const ENV_SIGNING_CREDENTIALS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
+const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 
 /// The certificates that a pod gets. A read-only console needs none while servers also accept
 /// connections without TLS.
-fn tls(cluster: &ValidatedCluster, component: Component) -> Option<&Tls> {
+fn tls(cluster: &ValidatedCluster, component: ClusterComponent) -> Option<&TlsSettings> {
     let tls = cluster.security.tls.as_ref();
     tls.filter(|tls| {
-        component != Component::Console
+        component != ClusterComponent::Console
             || tls.enforces()
             || tls.checks && console_allows_changes(cluster)
     })
@@ -59,7 +60,7 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
     let Some(tls) = &cluster.security.tls else {
         return Vec::new();
     };
-    let file = |key: &str, name: &str| format!("-Dtls.{key}={FOLDER}/{name}");
+    let file = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
     let mut arguments = vec![
         match tls.enforces() {
             true => ENFORCING.to_owned(),
@@ -73,15 +74,15 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
     ];
     if tls.checks {
         arguments.extend([
-            file("server.trustCertPath", AUTHORITY),
-            CHECKING.to_owned(),
-            file("client.trustCertPath", AUTHORITY),
+            file("server.trustCertPath", CA_CERTIFICATE),
+            VERIFY_PEERS.to_owned(),
+            file("client.trustCertPath", CA_CERTIFICATE),
             "-Dtls.client.authServer=true".to_owned(),
         ]);
     }
     if tls.extra_ca.is_some() {
         arguments.push(format!(
-            "-Dtls.extraTrustCertPath={EXTRA_CA_DIRECTORY}/{AUTHORITY}"
+            "-Dtls.extraTrustCertPath={EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}"
         ));
     }
     if tls.enforces() && cluster.security.requires_client_certificates {
@@ -91,12 +92,12 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
 }
 
 /// The variables with users, and for the console also with the place of the certificates.
-pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> Vec<EnvVar> {
+pub(super) fn environment(cluster: &ValidatedCluster, component: ClusterComponent) -> Vec<EnvVar> {
     // The names follow from those of the keys, as in `config::properties::environment_name`.
     let pairs: &[(&str, &str)] = match (cluster.security.authentication, component) {
-        (None, _) | (_, Component::NameServer) => &[],
+        (None, _) | (_, ClusterComponent::NameServer) => &[],
         // People bring their own users.
-        (_, Component::Console)
+        (_, ClusterComponent::Console)
             if cluster
                 .console
                 .as_ref()
@@ -104,11 +105,11 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> V
         {
             &[]
         }
-        (Some(_), Component::Broker) => &[
-            ("ROCKETMQ_INIT_AUTHENTICATION_USER", FIRST_USER),
-            (SIGNS, BROKERS_USER),
+        (Some(_), ClusterComponent::Broker) => &[
+            ("ROCKETMQ_INIT_AUTHENTICATION_USER", INITIAL_USER),
+            (ENV_SIGNING_CREDENTIALS, BROKERS_USER),
         ],
-        (Some(_), Component::Console) => &[
+        (Some(_), ClusterComponent::Console) => &[
             ("ROCKETMQ_ACCESS_KEY", USERNAME),
             ("ROCKETMQ_SECRET_KEY", PASSWORD),
         ],
@@ -118,29 +119,36 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> V
         .iter()
         .map(|(name, key)| from_secret(cluster, signs.with, name, key))
         .collect();
-    if let (Some(other), Component::Broker, false) = (signs.knows, component, pairs.is_empty()) {
-        variables.push(from_secret(cluster, other, KNOWS, BROKERS_USER));
+    if let (Some(other), ClusterComponent::Broker, false) =
+        (signs.knows, component, pairs.is_empty())
+    {
+        variables.push(from_secret(
+            cluster,
+            other,
+            ENV_ACCEPTED_CREDENTIALS,
+            BROKERS_USER,
+        ));
     }
-    if component == Component::Broker
+    if component == ClusterComponent::Broker
         && cluster.security.authentication == Some(SecurityMode::Enforcing)
     {
-        variables.extend(ENFORCING_USERS.map(|name| EnvVar {
+        variables.extend(ENFORCE_AUTH_ENV.map(|name| EnvVar {
             name: name.to_owned(),
             value: Some("true".to_owned()),
             value_from: None,
         }));
     }
-    if component == Component::Console
+    if component == ClusterComponent::Console
         && let Some(tls) = tls(cluster, component)
     {
         variables.push(EnvVar {
             name: "ROCKETCTL_TLS_FOLDER".to_owned(),
-            value: Some(FOLDER.to_owned()),
+            value: Some(TLS_DIR.to_owned()),
             value_from: None,
         });
         variables.extend(tls.extra_ca.as_ref().map(|_| EnvVar {
             name: "ROCKETCTL_TLS_EXTRA_CA".to_owned(),
-            value: Some(format!("{EXTRA_CA_DIRECTORY}/{AUTHORITY}")),
+            value: Some(format!("{EXTRA_CA_DIRECTORY}/{CA_CERTIFICATE}")),
             value_from: None,
         }));
     }
@@ -148,7 +156,7 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: Component) -> V
 }
 
 /// The secret with which the operator signs its requests to the sidecars for backups.
-pub(super) fn secret_of_operator(cluster: &ValidatedCluster) -> Option<EnvVar> {
+pub(super) fn operator_secret_env(cluster: &ValidatedCluster) -> Option<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
     has_users.then(|| {
         from_secret(
@@ -179,14 +187,14 @@ fn from_secret(cluster: &ValidatedCluster, number: i32, variable: &str, key: &st
 /// The volumes with certificates, each with its mount.
 pub(super) fn volumes(
     cluster: &ValidatedCluster,
-    component: Component,
+    component: ClusterComponent,
 ) -> impl Iterator<Item = (Volume, VolumeMount)> {
     // The console has no business with the servers' key, unless it has to show a certificate itself.
-    let only_ca = component == Component::Console
+    let only_ca = component == ClusterComponent::Console
         && !cluster.security.requires_client_certificates
         && !console_allows_changes(cluster);
     let tls = tls(cluster, component);
-    let own = tls.map(|tls| secret_volume(VOLUME, FOLDER, &tls.secret, only_ca));
+    let own = tls.map(|tls| secret_volume(TLS_VOLUME, TLS_DIR, &tls.secret, only_ca));
     let extra = tls
         .and_then(|tls| tls.extra_ca.as_ref())
         .map(|secret| secret_volume(EXTRA_CA_VOLUME, EXTRA_CA_DIRECTORY, secret, true));
@@ -196,8 +204,8 @@ pub(super) fn volumes(
 fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume, VolumeMount) {
     let items = only_ca.then(|| {
         vec![KeyToPath {
-            key: AUTHORITY.to_owned(),
-            path: AUTHORITY.to_owned(),
+            key: CA_CERTIFICATE.to_owned(),
+            path: CA_CERTIFICATE.to_owned(),
             mode: None,
         }]
     });
@@ -220,27 +228,27 @@ fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume
 }
 
 /// Whether the broker in this pod refuses requests without a user.
-pub fn enforces_users(pod: &PodSpec) -> bool {
+pub fn enforces_auth(pod: &PodSpec) -> bool {
     let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());
-    variables.any(|variable| ENFORCING_USERS.contains(&variable.name.as_str()))
+    variables.any(|variable| ENFORCE_AUTH_ENV.contains(&variable.name.as_str()))
 }
 
 /// As whom the broker in this pod signs its requests.
-pub fn signs_of(pod: &PodSpec) -> Option<Signs> {
+pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
     let number = |name: &str| {
         let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());
         let variable = variables.find(|variable| variable.name == name)?;
         let secret = variable.value_from.as_ref()?.secret_key_ref.as_ref()?;
-        names::number_of(&secret.name)
+        names::internal_secret_number(&secret.name)
     };
-    Some(Signs {
-        with: number(SIGNS)?,
-        knows: number(KNOWS),
+    Some(PasswordRotation {
+        with: number(ENV_SIGNING_CREDENTIALS)?,
+        knows: number(ENV_ACCEPTED_CREDENTIALS),
     })
 }
 
 /// The certificates with which a server's pod was made.
-pub fn tls_of(pod: &PodSpec) -> Option<Tls> {
+pub fn tls_of(pod: &PodSpec) -> Option<TlsSettings> {
     let secret_of = |name: &str| {
         let volume = pod
             .volumes
@@ -253,10 +261,10 @@ pub fn tls_of(pod: &PodSpec) -> Option<Tls> {
         let mut arguments = pod.containers.iter().flat_map(|c| c.args.iter().flatten());
         arguments.any(|argument| argument == option)
     };
-    Some(Tls {
-        secret: secret_of(VOLUME)?,
+    Some(TlsSettings {
+        secret: secret_of(TLS_VOLUME)?,
         extra_ca: secret_of(EXTRA_CA_VOLUME),
-        checks: has(CHECKING),
+        checks: has(VERIFY_PEERS),
         mode: match has(ENFORCING) {
             true => SecurityMode::Enforcing,
             false => SecurityMode::Permissive,

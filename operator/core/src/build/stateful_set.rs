@@ -13,13 +13,13 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::{
-    ANNOTATION_CLOSED, BROKER_FAST_PORT, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT,
-    BROKER_HTTP_PORT, BROKER_PORT, CLAIM, CONFIG_FOLDER, Component, NAME_SERVER_EXTERNAL_PORT,
+    ANNOTATION_CLOSED, BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HTTP_PORT, BROKER_PORT,
+    BROKER_VIP_PORT, CLAIM, CONFIG_DIR, ClusterComponent, NAME_SERVER_EXTERNAL_PORT,
     NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT, meta, names, pod, replication_port, security,
     selector,
 };
-use crate::api::{Retention, StorageSpec};
-use crate::validate::{Closed, ValidatedCluster};
+use crate::api::{RetentionPolicy, StorageSpec};
+use crate::validate::{GroupCloseReason, ValidatedCluster};
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
@@ -29,9 +29,9 @@ const BROKER_GRACE_EXTRA_SECONDS: i64 = 60;
 
 pub(super) fn name_server(cluster: &ValidatedCluster) -> StatefulSet {
     let spec = &cluster.name_server;
-    let template = pod::template(&pod::Pod {
+    let template = pod::template(&pod::PodTemplateParams {
         cluster,
-        component: Component::NameServer,
+        component: ClusterComponent::NameServer,
         group: None,
         config_map: Some(names::name_server(&cluster.name)),
         args: arguments(cluster),
@@ -56,7 +56,7 @@ pub(super) fn name_server(cluster: &ValidatedCluster) -> StatefulSet {
     });
     stateful_set(
         cluster,
-        Component::NameServer,
+        ClusterComponent::NameServer,
         None,
         &names::name_server_nodes(&cluster.name),
         spec.replicas,
@@ -69,7 +69,7 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
     let spec = &cluster.broker;
     let mut ports = vec![
         ("remoting", BROKER_PORT),
-        ("fast", BROKER_FAST_PORT),
+        ("fast", BROKER_VIP_PORT),
         replication_port(cluster.mode),
         ("http", BROKER_HTTP_PORT),
         ("grpc", BROKER_GRPC_PORT),
@@ -77,9 +77,9 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
     if cluster.access.is_some() {
         ports.push(("grpc-external", BROKER_GRPC_EXTERNAL_PORT));
     }
-    let template = pod::template(&pod::Pod {
+    let template = pod::template(&pod::PodTemplateParams {
         cluster,
-        component: Component::Broker,
+        component: ClusterComponent::Broker,
         group: Some(group),
         config_map: Some(names::broker_group(&cluster.name, group)),
         args: arguments(cluster),
@@ -95,13 +95,13 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
     });
     let closed = spec.closed.get(&group);
     let mut storage = spec.storage.clone();
-    if closed == Some(&Closed::Leaving) {
+    if closed == Some(&GroupCloseReason::Leaving) {
         // The StatefulSet will be deleted, but for the user this is scaling.
         storage.when_deleted = storage.when_scaled;
     }
     let mut set = stateful_set(
         cluster,
-        Component::Broker,
+        ClusterComponent::Broker,
         Some(group),
         &names::broker_group(&cluster.name, group),
         spec.replicas(group),
@@ -117,7 +117,7 @@ pub(super) fn broker(cluster: &ValidatedCluster, group: i32) -> StatefulSet {
 
 /// Each pod has its own file.
 fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
-    let file = format!("{CONFIG_FOLDER}/$(POD_NAME).conf");
+    let file = format!("{CONFIG_DIR}/$(POD_NAME).conf");
     let mut arguments = vec!["-c".to_owned(), file];
     arguments.extend(security::arguments(cluster));
     arguments
@@ -125,7 +125,7 @@ fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
 
 fn stateful_set(
     cluster: &ValidatedCluster,
-    component: Component,
+    component: ClusterComponent,
     group: Option<i32>,
     service: &str,
     replicas: i32,
@@ -165,10 +165,10 @@ fn stateful_set(
     }
 }
 
-fn retention(retention: Retention) -> String {
+fn retention(retention: RetentionPolicy) -> String {
     match retention {
-        Retention::Retain => "Retain",
-        Retention::Delete => "Delete",
+        RetentionPolicy::Retain => "Retain",
+        RetentionPolicy::Delete => "Delete",
     }
     .to_owned()
 }

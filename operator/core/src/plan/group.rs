@@ -1,7 +1,7 @@
 //! The observed state of a broker group: which broker accepts sends, and how far the others are behind.
 
-use super::{Member, Observed, ObservedPod, Replication};
-use crate::api::{Mode, Role};
+use super::{ObservedCluster, ObservedPod, RaftMemberStatus, ReplicationStatus};
+use crate::api::{ClusterMode, ReplicaRole};
 use crate::build::{configured_role, names};
 use crate::validate::ValidatedCluster;
 
@@ -12,11 +12,11 @@ pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct ReplicaState {
     pub pod: String,
     pub ordinal: i32,
     /// `None` while a dledger group has no leader, or if the pod does not answer.
-    pub role: Option<Role>,
+    pub role: Option<ReplicaRole>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
     /// Bytes behind its master, if both ends are known; 0 for the master itself.
@@ -29,22 +29,22 @@ pub struct Standing {
 
 /// A broker group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct BrokerGroupState {
     pub group: i32,
     /// `brokerName`.
     pub name: String,
-    pub brokers: Vec<Standing>,
+    pub brokers: Vec<ReplicaState>,
     /// The broker that accepts sends.
     pub master: Option<String>,
     /// The end of the part of the log that consumers can read, on the master.
     pub commit_offset: Option<i64>,
     /// The report of the leader, in a dledger group.
-    pub elected: Option<Elected>,
+    pub elected: Option<RaftGroupState>,
 }
 
 /// The members of a dledger group that has a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Elected {
+pub struct RaftGroupState {
     pub leader_id: String,
     pub term: i64,
     pub commit_index: i64,
@@ -56,28 +56,28 @@ pub struct Elected {
     pub active: Vec<String>,
 }
 
-impl Elected {
+impl RaftGroupState {
     /// The number of voters that are a majority.
     pub fn quorum(voters: usize) -> usize {
         voters / 2 + 1
     }
 
     /// How many voters with the whole log are left while this member is down, and how many are needed.
-    pub fn without(&self, id: &str) -> (usize, usize) {
+    pub fn quorum_without(&self, id: &str) -> (usize, usize) {
         let left = self.active.iter().filter(|voter| *voter != id).count();
         (left, Self::quorum(self.voters.len()))
     }
 
     /// The same after the member was removed from the group.
-    pub fn after_removal(&self, id: &str) -> (usize, usize) {
+    pub fn quorum_after_removal(&self, id: &str) -> (usize, usize) {
         let voters = self.voters.iter().filter(|voter| *voter != id).count();
-        (self.without(id).0, Self::quorum(voters))
+        (self.quorum_without(id).0, Self::quorum(voters))
     }
 }
 
-impl Group {
+impl BrokerGroupState {
     /// The state of one group, looking only at the pods that are currently wanted.
-    pub fn of(cluster: &ValidatedCluster, observed: &Observed, group: i32) -> Self {
+    pub fn observe(cluster: &ValidatedCluster, observed: &ObservedCluster, group: i32) -> Self {
         let name = names::broker_name(&cluster.broker.name_prefix, group);
         let pods: Vec<(i32, Option<&ObservedPod>)> = (0..cluster.broker.replicas(group))
             .map(|ordinal| {
@@ -90,46 +90,48 @@ impl Group {
             name,
             ..Self::default()
         };
-        if cluster.mode == Mode::DLedger {
-            seen.look_at_members(cluster, &pods);
+        if cluster.mode == ClusterMode::DLedger {
+            seen.observe_members(cluster, &pods);
         } else {
-            seen.look_at_slaves(cluster, &pods);
+            seen.observe_slaves(cluster, &pods);
         }
         seen
     }
 
     /// One of its brokers.
-    pub fn broker(&self, ordinal: i32) -> Option<&Standing> {
+    pub fn broker(&self, ordinal: i32) -> Option<&ReplicaState> {
         self.brokers.iter().find(|b| b.ordinal == ordinal)
     }
 
-    fn standing(&self, cluster: &ValidatedCluster, ordinal: i32) -> Standing {
-        Standing {
+    fn replica_state(&self, cluster: &ValidatedCluster, ordinal: i32) -> ReplicaState {
+        ReplicaState {
             pod: names::broker_pod(&cluster.name, self.group, ordinal),
             ordinal,
-            ..Standing::default()
+            ..ReplicaState::default()
         }
     }
 
-    fn look_at_slaves(&mut self, cluster: &ValidatedCluster, pods: &[(i32, Option<&ObservedPod>)]) {
+    fn observe_slaves(&mut self, cluster: &ValidatedCluster, pods: &[(i32, Option<&ObservedPod>)]) {
         let replication = |pod: Option<&ObservedPod>| {
             let server = pod.and_then(|pod| pod.server.as_ref());
-            server.map_or(Replication::Unknown, |server| server.replication.clone())
+            server.map_or(ReplicationStatus::Unknown, |server| {
+                server.replication.clone()
+            })
         };
         let master = pods
             .first()
-            .map_or(Replication::Unknown, |(_, pod)| replication(*pod));
+            .map_or(ReplicationStatus::Unknown, |(_, pod)| replication(*pod));
         for (ordinal, pod) in pods {
-            let mut broker = self.standing(cluster, *ordinal);
+            let mut broker = self.replica_state(cluster, *ordinal);
             broker.role = configured_role(cluster.mode, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             match (&master, broker.role) {
-                (Replication::Master { .. }, Some(Role::Master)) => {
+                (ReplicationStatus::Master { .. }, Some(ReplicaRole::Master)) => {
                     broker.lag_bytes = Some(0);
                     broker.in_sync = Some(true);
                 }
-                (Replication::Master { end, slaves }, _) => {
-                    if let Replication::Slave { end: own } = replication(*pod) {
+                (ReplicationStatus::Master { end, slaves }, _) => {
+                    if let ReplicationStatus::Slave { end: own } = replication(*pod) {
                         broker.lag_bytes = Some((end - own).max(0));
                     }
                     let caught_up = broker.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
@@ -144,7 +146,7 @@ impl Group {
             }
             self.brokers.push(broker);
         }
-        if let Replication::Master { end, .. } = master {
+        if let ReplicationStatus::Master { end, .. } = master {
             self.commit_offset = Some(end);
         }
         let serves = |pod: &&ObservedPod| {
@@ -154,34 +156,36 @@ impl Group {
         self.master = first.map(|pod| pod.name.clone());
     }
 
-    fn look_at_members(
+    fn observe_members(
         &mut self,
         cluster: &ValidatedCluster,
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
-        let member = |pod: Option<&ObservedPod>| -> Option<Member> {
+        let member = |pod: Option<&ObservedPod>| -> Option<RaftMemberStatus> {
             match &pod?.server.as_ref()?.replication {
-                Replication::Member(member) => Some(member.clone()),
+                ReplicationStatus::Member(member) => Some(member.clone()),
                 _ => None,
             }
         };
         // Two members may both believe that they are leader. The one with the later term is right.
-        let leader: Option<Member> = pods
+        let leader: Option<RaftMemberStatus> = pods
             .iter()
             .filter_map(|(_, pod)| member(*pod))
             .filter(|member| member.leads)
             .max_by_key(|member| member.term);
         for (ordinal, pod) in pods {
-            let mut broker = self.standing(cluster, *ordinal);
+            let mut broker = self.replica_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             let own = member(*pod);
             if let Some(leader) = &leader {
                 let id = names::member_id(*ordinal);
                 let leads = leader.id == id;
                 let peer = leader.peers.iter().find(|peer| peer.id == id);
-                broker.role =
-                    own.is_some()
-                        .then_some(if leads { Role::Master } else { Role::Slave });
+                broker.role = own.is_some().then_some(if leads {
+                    ReplicaRole::Master
+                } else {
+                    ReplicaRole::Slave
+                });
                 broker.lag_bytes = peer.map(|peer| if leads { 0 } else { peer.lag_bytes });
                 broker.in_sync = Some(peer.is_some_and(|peer| leads || peer.caught_up()));
                 broker.voter = Some(peer.is_some_and(|peer| peer.voter));
@@ -193,11 +197,11 @@ impl Group {
         }
         let Some(leader) = leader else { return };
         self.commit_offset = Some(leader.commit_offset);
-        let ids = |wanted: &dyn Fn(&super::Peer) -> bool| -> Vec<String> {
+        let ids = |wanted: &dyn Fn(&super::RaftPeerStatus) -> bool| -> Vec<String> {
             let peers = leader.peers.iter().filter(|peer| wanted(peer));
             peers.map(|peer| peer.id.clone()).collect()
         };
-        self.elected = Some(Elected {
+        self.elected = Some(RaftGroupState {
             members: ids(&|_| true),
             voters: ids(&|peer| peer.voter),
             active: ids(&|peer| peer.voter && (peer.id == leader.id || peer.caught_up())),
@@ -210,7 +214,7 @@ impl Group {
 }
 
 /// A lag in coarse steps, such as "more than 64 MiB behind", so that a condition does not change with every byte.
-pub fn behind(lag_bytes: i64) -> String {
+pub fn describe_lag(lag_bytes: i64) -> String {
     let mib = (lag_bytes.max(0) >> 20).max(1);
     let step = 1_i64 << (63 - mib.leading_zeros());
     if step >= 1024 {

@@ -2,12 +2,12 @@
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 
-use super::Observed;
-use crate::build::{ANNOTATION_SIZE, Objects, names};
+use super::ObservedCluster;
+use crate::build::{ANNOTATION_SIZE, ClusterObjects, names};
 use crate::validate::ValidatedCluster;
 
 /// Keeps the size of each group, because a change of it needs running brokers.
-pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &Observed) {
+pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &ObservedCluster) {
     for group in 0..cluster.broker.groups {
         let set = names::broker_group(&cluster.name, group);
         if let Some(size) = observed.replicas_of(&set) {
@@ -17,7 +17,7 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &Observed) {
 }
 
 /// Lets every StatefulSet stop its pods. Kubernetes would delete the volumes with them if `whenScaled` were `Delete`.
-pub(super) fn stop_all(objects: &mut Objects) {
+pub(super) fn stop_all(objects: &mut ClusterObjects) {
     for set in &mut objects.stateful_sets {
         let Some(spec) = &mut set.spec else { continue };
         let size = spec.replicas.replace(0).unwrap_or(0);

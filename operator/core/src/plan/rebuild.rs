@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use super::group::Group;
+use super::group::BrokerGroupState;
 use super::{
-    Observed, ObservedPod, Refusal, Restart, Roll, Still, Wanted, is_well, leaves_no_majority,
-    settled_revision, wanted_pods,
+    DesiredPod, ObservedCluster, ObservedPod, PodAvailability, PodRestart, RejectedChange,
+    RollingRestartPlan, check_healthy, desired_pods, quorum_blocker, target_revision,
 };
-use crate::api::Role;
-use crate::build::{ANNOTATION_REBUILD, Component};
+use crate::api::ReplicaRole;
+use crate::build::{ANNOTATION_REBUILD, ClusterComponent};
 use crate::validate::ValidatedCluster;
 
 /// Reason of a condition: a broker keeps its volume although a user asked for an empty one.
@@ -19,20 +19,20 @@ pub const REBUILD_REFUSED: &str = "RebuildRefused";
 
 /// The decisions about all requests.
 #[derive(Default)]
-pub(super) struct Rebuilds {
+pub(super) struct RebuildPlan {
     /// The pod to remove with its volume, if one may be removed now.
-    pub(super) next: Option<Restart>,
-    pub(super) refusals: Vec<Refusal>,
+    pub(super) next: Option<PodRestart>,
+    pub(super) refusals: Vec<RejectedChange>,
 }
 
 /// Decides about all requests. `resizes` says which change of sizes goes on.
 pub(super) fn decide(
     cluster: &ValidatedCluster,
-    observed: &Observed,
-    roll: &Roll,
+    observed: &ObservedCluster,
+    roll: &RollingRestartPlan,
     resizes: Option<&str>,
-) -> Rebuilds {
-    let mut rebuilds = Rebuilds::default();
+) -> RebuildPlan {
+    let mut rebuilds = RebuildPlan::default();
     let asked = |pod: &&ObservedPod| pod.rebuild && !pod.terminating;
     let asked: BTreeSet<&str> = observed
         .pods
@@ -43,17 +43,17 @@ pub(super) fn decide(
     if asked.is_empty() {
         return rebuilds;
     }
-    let all = wanted_pods(cluster);
+    let all = desired_pods(cluster);
     for wanted in all.iter().filter(|w| asked.contains(w.pod.as_str())) {
         let Some(pod) = observed.pod(&wanted.pod) else {
             continue;
         };
-        let why = keeps_its_volume(cluster, observed, &all, wanted, pod)
+        let why = rebuild_blocker(cluster, observed, &all, wanted, pod)
             .or_else(|| resizes.map(str::to_owned))
-            .or_else(|| rolls(roll, &wanted.pod));
+            .or_else(|| rolling_restart_blocker(roll, &wanted.pod));
         if let Some(why) = why {
             let name = &wanted.pod;
-            rebuilds.refusals.push(Refusal {
+            rebuilds.refusals.push(RejectedChange {
                 reason: REBUILD_REFUSED,
                 message: format!(
                     "{name} keeps its volume: {why}. The operator looks at this again until `kubectl annotate pod {name} {ANNOTATION_REBUILD}-`"
@@ -63,8 +63,8 @@ pub(super) fn decide(
         }
         // Without a revision, Kubernetes is just processing a change.
         let set = observed.stateful_set(&wanted.stateful_set);
-        if let (None, Some(revision)) = (&rebuilds.next, settled_revision(set)) {
-            rebuilds.next = Some(Restart {
+        if let (None, Some(revision)) = (&rebuilds.next, target_revision(set)) {
+            rebuilds.next = Some(PodRestart {
                 pod: wanted.pod.clone(),
                 evict: pod.ready,
                 uid: pod.uid.clone(),
@@ -78,29 +78,29 @@ pub(super) fn decide(
 }
 
 /// A rolling restart that goes on, unless it is the turn of this very pod.
-fn rolls(roll: &Roll, pod: &str) -> Option<String> {
+fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<String> {
     let has_its_turn = roll.restart.as_ref().is_some_and(|next| next.pod == pod);
     (!has_its_turn && !roll.outdated.is_empty()).then(|| "a rolling restart goes on".to_owned())
 }
 
 /// Why the volume may not be deleted now, if it may not.
-fn keeps_its_volume(
+fn rebuild_blocker(
     cluster: &ValidatedCluster,
-    observed: &Observed,
-    all: &[Wanted],
-    wanted: &Wanted,
+    observed: &ObservedCluster,
+    all: &[DesiredPod],
+    wanted: &DesiredPod,
     pod: &ObservedPod,
 ) -> Option<String> {
-    if wanted.component == Component::NameServer {
+    if wanted.component == ClusterComponent::NameServer {
         return Some("a name server copies nothing from others".to_owned());
     }
-    let group = Group::of(cluster, observed, wanted.group);
+    let group = BrokerGroupState::observe(cluster, observed, wanted.group);
     let name = &group.name;
     if group.brokers.len() < 2 {
         return Some(format!("it has the only copy of the messages of {name}"));
     }
     let standing = group.broker(wanted.ordinal);
-    if standing.is_some_and(|broker| broker.role == Some(Role::Master)) {
+    if standing.is_some_and(|broker| broker.role == Some(ReplicaRole::Master)) {
         return Some(match group.elected {
             Some(_) => format!(
                 "it is the leader of {name}; `kubectl rocket drain {}` hands the leadership over",
@@ -110,9 +110,9 @@ fn keeps_its_volume(
         });
     }
     for other in all.iter().filter(|other| other.pod != wanted.pod) {
-        let is_copy = other.component == Component::Broker && other.group == wanted.group;
+        let is_copy = other.component == ClusterComponent::Broker && other.group == wanted.group;
         if is_copy {
-            if let Err(unwell) = is_well(observed, other, Some(&group)) {
+            if let Err(unwell) = check_healthy(observed, other, Some(&group)) {
                 return Some(unwell.why);
             }
             let standing = group.broker(other.ordinal);
@@ -124,16 +124,18 @@ fn keeps_its_volume(
         if observed.pod(&other.pod).is_some_and(|other| other.ignored) {
             continue;
         }
-        let of_other = (other.component == Component::Broker)
-            .then(|| Group::of(cluster, observed, other.group));
+        let of_other = (other.component == ClusterComponent::Broker)
+            .then(|| BrokerGroupState::observe(cluster, observed, other.group));
         // Brokers that are not ready need not wait for each other, for example after a disk with several volumes was lost.
-        match is_well(observed, other, of_other.as_ref()) {
-            Err(unwell) if pod.ready || unwell.still == Still::Away => return Some(unwell.why),
+        match check_healthy(observed, other, of_other.as_ref()) {
+            Err(unwell) if pod.ready || unwell.availability == PodAvailability::Away => {
+                return Some(unwell.why);
+            }
             _ => {}
         }
     }
     let elects = group.elected.is_some();
     elects
-        .then(|| leaves_no_majority(&group, wanted, pod))
+        .then(|| quorum_blocker(&group, wanted, pod))
         .flatten()
 }

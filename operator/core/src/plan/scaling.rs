@@ -20,33 +20,33 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::lost::{Entry, MIN_ABSENCE_SECONDS};
-use super::{Observed, together};
+use self::lost::{LostGroupEntry, MIN_ABSENCE_SECONDS};
+use super::{ObservedCluster, parallel_restart};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
-use crate::build::{ANNOTATION_CLOSED, ONLY_READ, PERMISSION, names};
+use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION, names};
 use crate::topics::{FIFO, MESSAGE_TYPE};
-use crate::validate::{Closed, ValidatedCluster};
+use crate::validate::{GroupCloseReason, ValidatedCluster};
 
 /// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that the group is closed.
 pub const QUIET_MS: i64 = 60_000;
 
 /// The topics and consumer groups of a broker, without the topics that every broker makes itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inventory {
-    pub topics: BTreeMap<String, Topic>,
+pub struct BrokerInventory {
+    pub topics: BTreeMap<String, TopicSummary>,
     pub consumer_groups: BTreeSet<String>,
 }
 
 /// A topic on one broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Topic {
+pub struct TopicSummary {
     /// Queues to which clients may send.
     pub write_queues: i32,
     /// Its messages have an order within each queue, and their keys decide about the queue.
     pub ordered: bool,
 }
 
-impl Topic {
+impl TopicSummary {
     /// `order` and `attributes` are those of the topic's settings.
     pub fn new(write_queues: i32, order: bool, attributes: &BTreeMap<String, String>) -> Self {
         Self {
@@ -62,14 +62,14 @@ impl Topic {
 /// What would be missing if a broker were removed, as its master reports it.
 #[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Unread {
+pub struct BrokerBacklog {
     /// For how long no message has arrived.
     pub quiet_ms: i64,
     /// Messages that are not due yet.
     pub delayed: i64,
     /// Transactions that are neither committed nor rolled back.
     pub half: i64,
-    pub groups: Vec<UnreadByGroup>,
+    pub groups: Vec<ConsumerGroupBacklog>,
     /// Messages of topics that no consumer group reads, by topic.
     pub topics: BTreeMap<String, i64>,
 }
@@ -77,21 +77,21 @@ pub struct Unread {
 /// A consumer group that has not read everything.
 #[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", default)]
-pub struct UnreadByGroup {
+pub struct ConsumerGroupBacklog {
     #[serde(rename = "group")]
     pub name: String,
     pub messages: i64,
     pub online: bool,
 }
 
-impl Unread {
+impl BrokerBacklog {
     /// Reads the answer of a master. `None` if it has another form.
     pub fn read(answer: &impl Serialize) -> Option<Self> {
         serde_json::from_value(serde_json::to_value(answer).ok()?).ok()
     }
 
     /// What keeps the broker from being removed.
-    fn counted(mut self, ignored: &ScaleInSpec) -> Self {
+    fn blocking_backlog(mut self, ignored: &ScaleInSpec) -> Self {
         self.groups
             .retain(|group| !ignored.ignored_consumer_groups.contains(&group.name));
         self.topics
@@ -118,36 +118,36 @@ impl Unread {
 
 /// What to ask the brokers, in addition to their usual reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Questions {
-    /// Every master's [`Inventory`], and the order topics of the name servers.
+pub struct RequiredReports {
+    /// Every master's [`BrokerInventory`], and the order topics of the name servers.
     pub inventory: bool,
-    /// [`Unread`] of the master of this group.
+    /// [`BrokerBacklog`] of the master of this group.
     pub unread: Option<i32>,
 }
 
 /// Which of these reports the next plan needs. They can be long, so they are read only while groups come or go, or while
 /// brokers of several groups restart together.
-pub fn questions(cluster: &ValidatedCluster, observed: &Observed) -> Questions {
+pub fn required_reports(cluster: &ValidatedCluster, observed: &ObservedCluster) -> RequiredReports {
     if cluster.hibernated || cluster.paused {
-        return Questions::default();
+        return RequiredReports::default();
     }
-    let there = there(observed);
+    let there = existing_group_count(observed);
     let leaves = there > cluster.broker.groups;
     let is_closed = observed
         .groups()
-        .any(|group| noted(cluster, observed, group).is_some());
-    Questions {
+        .any(|group| recorded_close_reason(cluster, observed, group).is_some());
+    RequiredReports {
         inventory: leaves
             || is_closed
             || !cluster.broker.rebalance_topics.is_empty()
-            || observed.rolls && together::most(cluster) > 1,
+            || observed.rolls && parallel_restart::max_unavailable_groups(cluster) > 1,
         unread: leaves.then_some(there - 1),
     }
 }
 
 /// Topics and consumer groups that a broker gets as another one has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CopyTables {
+pub struct MetadataCopy {
     /// The pods of the two masters.
     pub from: String,
     pub to: String,
@@ -157,12 +157,12 @@ pub struct CopyTables {
 
 /// The removal of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScaleIn {
+pub struct ScaleInProgress {
     /// `brokerName`.
     pub group: String,
     pub step: ScaleInStep,
     /// What its master still has, if it told that.
-    pub left: Option<Unread>,
+    pub left: Option<BrokerBacklog>,
     /// Which answer is missing.
     pub waiting: Option<String>,
     /// What the user can do if it stays missing.
@@ -171,55 +171,63 @@ pub struct ScaleIn {
 
 /// What to do now so that groups can come and go.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Scaling {
-    pub copies: Vec<CopyTables>,
+pub struct ScalingPlan {
+    pub copies: Vec<MetadataCopy>,
     /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
     pub orders: BTreeMap<String, String>,
-    pub scale_in: Option<ScaleIn>,
+    pub scale_in: Option<ScaleInProgress>,
     /// What a new group is waiting for.
     pub waiting: Option<String>,
 }
 
-impl Scaling {
-    pub fn is_settled(&self) -> bool {
+impl ScalingPlan {
+    pub fn is_converged(&self) -> bool {
         *self == Self::default()
     }
 }
 
 /// The number of groups that exist, or of the highest one if some are missing.
-fn there(observed: &Observed) -> i32 {
+fn existing_group_count(observed: &ObservedCluster) -> i32 {
     let groups = observed.groups().map(|group| group + 1);
     groups.max().unwrap_or(0).min(MAX_GROUPS)
 }
 
 /// Why a group takes no messages, as its StatefulSet notes it.
-fn noted(cluster: &ValidatedCluster, observed: &Observed, group: i32) -> Option<Closed> {
+fn recorded_close_reason(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+    group: i32,
+) -> Option<GroupCloseReason> {
     let set = observed.stateful_set(&names::broker_group(&cluster.name, group))?;
     let note = set.metadata.annotations.as_ref()?.get(ANNOTATION_CLOSED)?;
-    Closed::from_text(note)
+    GroupCloseReason::from_text(note)
 }
 
 /// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If nothing may be done,
 /// everything stays as it is.
-pub(super) fn scale(cluster: &mut ValidatedCluster, observed: &Observed, acts: bool) -> Scaling {
-    let (wanted, there) = (cluster.broker.groups, there(observed));
+pub(super) fn scale(
+    cluster: &mut ValidatedCluster,
+    observed: &ObservedCluster,
+    acts: bool,
+) -> ScalingPlan {
+    let (wanted, there) = (cluster.broker.groups, existing_group_count(observed));
     cluster.broker.groups = wanted.max(there);
     let notes = observed.groups().filter_map(|group| {
-        let closed = noted(cluster, observed, group)?;
+        let closed = recorded_close_reason(cluster, observed, group)?;
         Some((group, closed))
     });
     cluster.broker.closed = notes.collect();
     if !acts {
-        return Scaling::default();
+        return ScalingPlan::default();
     }
-    let mut decides = Decides {
+    let mut decides = ScalingPlanner {
         known: masters(cluster, observed),
         cluster,
         observed,
         wanted,
-        scaling: Scaling::default(),
+        scaling: ScalingPlan::default(),
     };
-    decides.open_again();
+    decides.reopen_groups();
     decides.join();
     decides.rebalance();
     if there > wanted {
@@ -229,9 +237,9 @@ pub(super) fn scale(cluster: &mut ValidatedCluster, observed: &Observed, acts: b
 }
 
 /// The master of each group that has told its topics.
-pub(super) type Known = BTreeMap<i32, (String, Arc<Inventory>)>;
+pub(super) type MasterInventories = BTreeMap<i32, (String, Arc<BrokerInventory>)>;
 
-pub(super) fn masters(cluster: &ValidatedCluster, observed: &Observed) -> Known {
+pub(super) fn masters(cluster: &ValidatedCluster, observed: &ObservedCluster) -> MasterInventories {
     let of_group = |group: i32| {
         let pods = (0..MAX_REPLICAS_PER_GROUP)
             .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal));
@@ -245,73 +253,76 @@ pub(super) fn masters(cluster: &ValidatedCluster, observed: &Observed) -> Known 
     observed.groups().filter_map(of_group).collect()
 }
 
-struct Decides<'a> {
+struct ScalingPlanner<'a> {
     cluster: &'a mut ValidatedCluster,
-    observed: &'a Observed,
+    observed: &'a ObservedCluster,
     wanted: i32,
-    known: Known,
-    scaling: Scaling,
+    known: MasterInventories,
+    scaling: ScalingPlan,
 }
 
-impl Decides<'_> {
+impl ScalingPlanner<'_> {
     fn name(&self, group: i32) -> String {
         names::broker_name(&self.cluster.broker.name_prefix, group)
     }
 
-    fn master_of(&self, group: i32) -> Result<(String, Arc<Inventory>), String> {
+    fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerInventory>), String> {
         let known = self.known.get(&group).cloned();
         known.ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
     }
 
     /// The masters of these groups, or which one has not answered. Groups that the user has given up do not count.
-    fn all_of(
+    fn masters_of(
         &self,
         groups: impl Iterator<Item = i32>,
-    ) -> Result<Vec<(i32, String, Arc<Inventory>)>, String> {
+    ) -> Result<Vec<(i32, String, Arc<BrokerInventory>)>, String> {
         let mut all = Vec::new();
         for group in groups {
             match self.master_of(group) {
                 Ok((pod, inventory)) => all.push((group, pod, inventory)),
-                Err(_) if self.is_given_up(group) => {}
+                Err(_) if self.is_declared_lost(group) => {}
                 Err(why) => return Err(why),
             }
         }
         Ok(all)
     }
 
-    fn is_given_up(&self, group: i32) -> bool {
+    fn is_declared_lost(&self, group: i32) -> bool {
         let mut pods = self.observed.pods.iter();
         pods.any(|pod| pod.ignored && names::group_of(&pod.name) == Some(group))
     }
 
     /// Groups that are wanted again take messages again.
-    fn open_again(&mut self) {
+    fn reopen_groups(&mut self) {
         let wanted = self.wanted;
         let closed = &mut self.cluster.broker.closed;
-        closed.retain(|group, why| *group >= wanted || *why == Closed::Joining);
+        closed.retain(|group, why| *group >= wanted || *why == GroupCloseReason::Joining);
     }
 
     fn join(&mut self) {
         let there: BTreeSet<i32> = self.observed.groups().collect();
-        let established = there
-            .iter()
-            .filter(|group| self.cluster.broker.closed.get(group) != Some(&Closed::Joining));
+        let established = there.iter().filter(|group| {
+            self.cluster.broker.closed.get(group) != Some(&GroupCloseReason::Joining)
+        });
         let established: Vec<i32> = established.copied().collect();
         for group in 0..self.wanted {
             if !there.contains(&group) {
                 // All groups of a new cluster begin at the same time, and there is nothing to copy.
                 if !there.is_empty() {
-                    self.cluster.broker.closed.insert(group, Closed::Joining);
+                    self.cluster
+                        .broker
+                        .closed
+                        .insert(group, GroupCloseReason::Joining);
                 }
                 continue;
             }
-            if self.cluster.broker.closed.get(&group) != Some(&Closed::Joining) {
+            if self.cluster.broker.closed.get(&group) != Some(&GroupCloseReason::Joining) {
                 continue;
             }
-            let others = self.all_of(established.iter().copied());
+            let others = self.masters_of(established.iter().copied());
             match (self.master_of(group), others) {
                 (Ok((to, own)), Ok(others)) => {
-                    let lacks = self.lacks(&to, &own, &others);
+                    let lacks = self.missing_metadata(&to, &own, &others);
                     if lacks.is_empty() {
                         self.cluster.broker.closed.remove(&group);
                     } else {
@@ -335,13 +346,13 @@ impl Decides<'_> {
     }
 
     /// What a new group does not have yet. Each topic comes from the first group that has it.
-    fn lacks(
+    fn missing_metadata(
         &self,
         to: &str,
-        own: &Inventory,
-        others: &[(i32, String, Arc<Inventory>)],
-    ) -> Vec<CopyTables> {
-        let may_spread = |name: &String, topic: &Topic| {
+        own: &BrokerInventory,
+        others: &[(i32, String, Arc<BrokerInventory>)],
+    ) -> Vec<MetadataCopy> {
+        let may_spread = |name: &String, topic: &TopicSummary| {
             !topic.ordered || self.cluster.broker.rebalance_topics.contains(name)
         };
         let mut topics: BTreeSet<&String> = own.topics.keys().collect();
@@ -350,7 +361,7 @@ impl Decides<'_> {
         for (_, from, other) in others {
             let new = other.topics.iter();
             let new = new.filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
-            let copy = CopyTables {
+            let copy = MetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),
                 topics: new.map(|(name, _)| name.clone()).collect(),
@@ -375,25 +386,25 @@ impl Decides<'_> {
             return;
         }
         // The next look does the rest if a master does not answer.
-        let Ok(all) = self.all_of(0..self.wanted) else {
+        let Ok(all) = self.masters_of(0..self.wanted) else {
             return;
         };
         for topic in topics {
-            let has = |inventory: &Inventory| inventory.topics.contains_key(&topic);
+            let has = |inventory: &BrokerInventory| inventory.topics.contains_key(&topic);
             let Some((_, from, _)) = all.iter().find(|(.., inventory)| has(inventory)) else {
                 continue;
             };
             let lacking = all.iter().filter(|(.., inventory)| !has(inventory));
-            let copies: Vec<CopyTables> = lacking
-                .map(|(_, to, _)| CopyTables {
+            let copies: Vec<MetadataCopy> = lacking
+                .map(|(_, to, _)| MetadataCopy {
                     from: from.clone(),
                     to: to.clone(),
                     topics: BTreeSet::from([topic.clone()]),
-                    ..CopyTables::default()
+                    ..MetadataCopy::default()
                 })
                 .collect();
             if copies.is_empty() {
-                self.order(&topic, None, &all);
+                self.update_order_topic(&topic, None, &all);
             }
             self.scaling.copies.extend(copies);
         }
@@ -402,21 +413,21 @@ impl Decides<'_> {
 
     /// Corrects the list of queues of an order topic in the name servers, if it has one: all these groups are in it, or
     /// `leaving` is not.
-    fn order(
+    fn update_order_topic(
         &mut self,
         topic: &str,
         leaving: Option<&str>,
-        groups: &[(i32, String, Arc<Inventory>)],
+        groups: &[(i32, String, Arc<BrokerInventory>)],
     ) {
         let lists = self.observed.pods.iter();
         let lists = lists.filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic));
         let queues = groups.iter().filter_map(|(group, _, inventory)| {
             let queues = inventory.topics.get(topic)?.write_queues;
-            let is_open = noted(self.cluster, self.observed, *group).is_none();
+            let is_open = recorded_close_reason(self.cluster, self.observed, *group).is_none();
             (queues > 0 && is_open).then(|| (self.name(*group), queues))
         });
         let queues: Vec<(String, i32)> = queues.collect();
-        let mut wrong = lists.filter_map(|list| corrected(list, leaving, &queues));
+        let mut wrong = lists.filter_map(|list| corrected_order_conf(list, leaving, &queues));
         if let Some(list) = wrong.next_back() {
             self.scaling.orders.insert(topic.to_owned(), list);
         }
@@ -426,14 +437,15 @@ impl Decides<'_> {
         let name = self.name(group);
         let own = self.master_of(group);
         let told = own.and_then(|own| {
-            let stay = self.all_of(0..self.wanted)?;
+            let stay = self.masters_of(0..self.wanted)?;
             match stay.is_empty() {
                 true => Err("no other group answers".to_owned()),
                 false => Ok((own, stay)),
             }
         });
-        let is_closed = noted(self.cluster, self.observed, group) == Some(Closed::Leaving);
-        let mut scale_in = ScaleIn {
+        let is_closed = recorded_close_reason(self.cluster, self.observed, group)
+            == Some(GroupCloseReason::Leaving);
+        let mut scale_in = ScaleInProgress {
             group: name.clone(),
             step: if is_closed {
                 ScaleInStep::Draining
@@ -449,12 +461,15 @@ impl Decides<'_> {
         let is_gone = absent_since.is_some_and(|since| {
             self.observed.now.duration_since(since).as_secs() >= MIN_ABSENCE_SECONDS
         });
-        if is_gone && entry == Entry::Current {
+        if is_gone && entry == LostGroupEntry::Current {
             if is_closed {
                 self.remove(group, &mut scale_in);
             } else {
                 // A closed group keeps its volumes when its StatefulSet is deleted.
-                self.cluster.broker.closed.insert(group, Closed::Leaving);
+                self.cluster
+                    .broker
+                    .closed
+                    .insert(group, GroupCloseReason::Leaving);
                 scale_in.step = ScaleInStep::Removing;
             }
             self.scaling.scale_in = Some(scale_in);
@@ -464,7 +479,7 @@ impl Decides<'_> {
             Ok(told) => told,
             Err(why) => {
                 scale_in.waiting = Some(match absent_since.map(|_| entry) {
-                    Some(Entry::Current) => format!(
+                    Some(LostGroupEntry::Current) => format!(
                         "{why}; it is given up after {} minutes without a master",
                         MIN_ABSENCE_SECONDS / 60
                     ),
@@ -475,13 +490,13 @@ impl Decides<'_> {
                 return;
             }
         };
-        let copies = only_there(&from, &own, &stay);
+        let copies = metadata_to_migrate(&from, &own, &stay);
         let ready = if copies.is_empty() {
             let topics = self.observed.pods.iter();
             let topics =
                 topics.flat_map(|pod| pod.server.iter().flat_map(|s| s.order_topics.keys()));
             for topic in topics.cloned().collect::<BTreeSet<String>>() {
-                self.order(&topic, Some(&name), &stay);
+                self.update_order_topic(&topic, Some(&name), &stay);
             }
             self.scaling.orders.is_empty()
         } else {
@@ -490,18 +505,21 @@ impl Decides<'_> {
         };
         // A closed group stays closed, whatever is created on it.
         if ready || is_closed {
-            self.cluster.broker.closed.insert(group, Closed::Leaving);
+            self.cluster
+                .broker
+                .closed
+                .insert(group, GroupCloseReason::Leaving);
             scale_in.step = ScaleInStep::Draining;
         }
         if is_closed {
-            scale_in.left = self.left(group);
+            scale_in.left = self.remaining_backlog(group);
             if scale_in.left.is_none() {
                 scale_in.waiting = Some(format!(
                     "the master of {name} does not tell what it still has; brokers of older versions cannot"
                 ));
             }
-            let open = self.takes_messages(group);
-            let is_empty = |left: &Unread| left.is_quiet() && left.messages() == 0;
+            let open = self.writable_broker(group);
+            let is_empty = |left: &BrokerBacklog| left.is_quiet() && left.messages() == 0;
             let is_done = ready && scale_in.left.as_ref().is_some_and(is_empty);
             if let Some(open) = open {
                 scale_in.waiting = Some(format!("{open} still takes messages"));
@@ -512,46 +530,50 @@ impl Decides<'_> {
         self.scaling.scale_in = Some(scale_in);
     }
 
-    fn remove(&mut self, group: i32, scale_in: &mut ScaleIn) {
+    fn remove(&mut self, group: i32, scale_in: &mut ScaleInProgress) {
         self.cluster.broker.closed.remove(&group);
         self.cluster.broker.groups = group;
         scale_in.step = ScaleInStep::Removing;
     }
 
     /// A broker of the group that does not know yet that the group is closed.
-    fn takes_messages(&self, group: i32) -> Option<String> {
+    fn writable_broker(&self, group: i32) -> Option<String> {
         let pods = self.observed.pods.iter();
         let mut of_group = pods.filter(|pod| names::group_of(&pod.name) == Some(group));
         let open = of_group.find(|pod| {
             let server = pod.server.as_ref();
-            server.is_some_and(|s| s.values.get(PERMISSION).is_none_or(|now| now != ONLY_READ))
+            server.is_some_and(|s| {
+                s.values
+                    .get(PERMISSION)
+                    .is_none_or(|now| now != PERM_READ_ONLY)
+            })
         });
         open.map(|pod| pod.name.clone())
     }
 
-    fn left(&self, group: i32) -> Option<Unread> {
+    fn remaining_backlog(&self, group: i32) -> Option<BrokerBacklog> {
         let (master, _) = self.known.get(&group)?;
         let server = self.observed.pod(master)?.server.as_ref()?;
         let unread = server.unread.clone()?;
-        Some(unread.counted(&self.cluster.broker.scale_in))
+        Some(unread.blocking_backlog(&self.cluster.broker.scale_in))
     }
 }
 
 /// What the groups that stay do not have, or have with fewer writable queues than the group that leaves.
-fn only_there(
+fn metadata_to_migrate(
     from: &str,
-    own: &Inventory,
-    stay: &[(i32, String, Arc<Inventory>)],
-) -> Vec<CopyTables> {
-    let queues = |name: &str, inventory: &Inventory| {
+    own: &BrokerInventory,
+    stay: &[(i32, String, Arc<BrokerInventory>)],
+) -> Vec<MetadataCopy> {
+    let queues = |name: &str, inventory: &BrokerInventory| {
         let topic = inventory.topics.get(name);
         topic.map(|topic| topic.write_queues)
     };
-    let moves = |name: &String, topic: &Topic| {
+    let moves = |name: &String, topic: &TopicSummary| {
         let there: Vec<i32> = stay.iter().filter_map(|(.., i)| queues(name, i)).collect();
         there.is_empty() || there.iter().sum::<i32>() < topic.write_queues
     };
-    let topics: Vec<(&String, &Topic)> = own
+    let topics: Vec<(&String, &TopicSummary)> = own
         .topics
         .iter()
         .filter(|(name, topic)| moves(name, topic))
@@ -560,7 +582,7 @@ fn only_there(
         let fewer = topics
             .iter()
             .filter(|(name, topic)| queues(name, inventory).is_none_or(|q| q < topic.write_queues));
-        CopyTables {
+        MetadataCopy {
             from: from.to_owned(),
             to: to.clone(),
             topics: fewer.map(|(name, _)| (*name).clone()).collect(),
@@ -578,7 +600,11 @@ fn only_there(
 
 /// The list of an order topic without the broker that leaves, or with all these brokers; `None` if it is right already.
 /// A list never becomes empty.
-fn corrected(list: &str, leaving: Option<&str>, queues: &[(String, i32)]) -> Option<String> {
+fn corrected_order_conf(
+    list: &str,
+    leaving: Option<&str>,
+    queues: &[(String, i32)],
+) -> Option<String> {
     let name = |entry: &str| entry.split(':').next().unwrap_or_default().to_owned();
     let listed: Vec<&str> = list.split(';').filter(|entry| !entry.is_empty()).collect();
     let mut new: Vec<String> = listed

@@ -1,4 +1,4 @@
-mod together;
+mod parallel_restart;
 
 use serde_json::json;
 
@@ -10,13 +10,13 @@ fn multi_master() -> ValidatedCluster {
     cluster(json!({"mode": "multi-master"}))
 }
 
-fn new_image(observed: &mut Observed) {
+fn new_image(observed: &mut ObservedCluster) {
     for set in &mut observed.stateful_sets {
         set.status.as_mut().unwrap().update_revision = Some("r2".to_owned());
     }
 }
 
-fn pod<'a>(observed: &'a mut Observed, name: &str) -> &'a mut ObservedPod {
+fn pod<'a>(observed: &'a mut ObservedCluster, name: &str) -> &'a mut ObservedPod {
     observed
         .pods
         .iter_mut()
@@ -24,7 +24,7 @@ fn pod<'a>(observed: &'a mut Observed, name: &str) -> &'a mut ObservedPod {
         .unwrap()
 }
 
-fn restart(plan: &Plan) -> Option<&str> {
+fn restart(plan: &ReconcilePlan) -> Option<&str> {
     plan.restart.as_ref().map(|restart| restart.pod.as_str())
 }
 
@@ -36,7 +36,7 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
         (all_well.restart, all_well.outdated.len(), all_well.waiting),
         (None, 0, None)
     );
-    let nothing = plan(&cluster, &Observed::default());
+    let nothing = plan(&cluster, &ObservedCluster::default());
     assert_eq!((nothing.restart, nothing.outdated.len()), (None, 0));
     assert_eq!(
         nothing.waiting.as_deref(),
@@ -165,7 +165,7 @@ fn unready_brokers_keep_running_while_the_new_name_server_does_not() {
             Some("Unschedulable"),
         ] {
             let cluster = cluster(json!({"mode": mode, "nameServer": {"replicas": 1}}));
-            let mut observed = with_copies(&cluster);
+            let mut observed = with_replication(&cluster);
             new_image(&mut observed);
             for pod in &mut observed.pods {
                 pod.ready = false;
@@ -213,7 +213,7 @@ fn a_bad_image_stops_at_one_of_the_brokers_whose_sidecars_fail() {
 fn a_change_that_repairs_failing_sidecars_reaches_all_brokers() {
     for mode in ["2m-2s-sync", "dledger"] {
         let cluster = cluster(json!({"mode": mode}));
-        let mut observed = with_copies(&cluster);
+        let mut observed = with_replication(&cluster);
         new_image(&mut observed);
         for pod in observed
             .pods
@@ -226,7 +226,7 @@ fn a_change_that_repairs_failing_sidecars_reaches_all_brokers() {
             let pod = pod(&mut observed, &restart.pod);
             (pod.ready, pod.trouble, pod.revision) = (true, None, Some("r2".to_owned()));
         }
-        assert!(plan(&cluster, &observed).is_settled(), "{mode}");
+        assert!(plan(&cluster, &observed).is_converged(), "{mode}");
     }
 }
 
@@ -289,15 +289,15 @@ fn volumes_keep_the_size_they_have() {
 }
 
 /// A healthy cluster, with reports of the brokers about their groups.
-fn with_copies(cluster: &ValidatedCluster) -> Observed {
+fn with_replication(cluster: &ValidatedCluster) -> ObservedCluster {
     let mut observed = healthy(cluster);
-    for wanted in wanted_pods(cluster) {
-        if wanted.component != Component::Broker {
+    for wanted in desired_pods(cluster) {
+        if wanted.component != ClusterComponent::Broker {
             continue;
         }
         let replicas = cluster.broker.replicas(wanted.group);
         let replication = match (cluster.mode, wanted.ordinal) {
-            (Mode::DLedger, ordinal) => Replication::Member(Member {
+            (ClusterMode::DLedger, ordinal) => ReplicationStatus::Member(RaftMemberStatus {
                 id: names::member_id(ordinal),
                 leads: ordinal == 1,
                 term: 4,
@@ -305,25 +305,25 @@ fn with_copies(cluster: &ValidatedCluster) -> Observed {
                 applied_index: 89,
                 commit_offset: 9_000,
                 peers: (0..replicas)
-                    .map(|peer| Peer {
+                    .map(|peer| RaftPeerStatus {
                         id: names::member_id(peer),
                         lag_bytes: 0,
                         voter: true,
                         active: true,
-                        sure: true,
+                        recovered: true,
                     })
                     .collect(),
             }),
-            (_, 0) => Replication::Master {
+            (_, 0) => ReplicationStatus::Master {
                 end: 1 << 40,
                 slaves: (1..replicas)
-                    .map(|slave| SlaveSeen {
+                    .map(|slave| ObservedSlave {
                         ip: ip(wanted.group, slave),
                         in_sync: true,
                     })
                     .collect(),
             },
-            _ => Replication::Slave { end: 1 << 40 },
+            _ => ReplicationStatus::Slave { end: 1 << 40 },
         };
         let pod = pod(&mut observed, &wanted.pod);
         pod.ip = Some(ip(wanted.group, wanted.ordinal));
@@ -341,10 +341,10 @@ fn dledger(replicas: i32) -> ValidatedCluster {
 }
 
 /// Changes what the leader of the only group reports about a member.
-fn peer(observed: &mut Observed, id: &str, change: impl Fn(&mut Peer)) {
+fn peer(observed: &mut ObservedCluster, id: &str, change: impl Fn(&mut RaftPeerStatus)) {
     for pod in &mut observed.pods {
         let server = pod.server.as_mut().unwrap();
-        if let Replication::Member(member) = &mut server.replication {
+        if let ReplicationStatus::Member(member) = &mut server.replication {
             let peer = member.peers.iter_mut().find(|peer| peer.id == id);
             change(peer.unwrap());
         }
@@ -352,7 +352,7 @@ fn peer(observed: &mut Observed, id: &str, change: impl Fn(&mut Peer)) {
 }
 
 fn order_of(cluster: &ValidatedCluster) -> Vec<String> {
-    let mut observed = with_copies(cluster);
+    let mut observed = with_replication(cluster);
     new_image(&mut observed);
     let mut order = Vec::new();
     while let Some(restart) = plan(cluster, &observed).restart {
@@ -382,7 +382,7 @@ fn who_takes_the_writes_goes_last() {
 #[test]
 fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
     let cluster = cluster(json!({"mode": "2m-2s-async"}));
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for pod in &mut observed.pods {
         if pod.name != "demo-broker-0-0" {
@@ -405,14 +405,14 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
             .server
             .as_mut()
             .unwrap()
-            .replication = Replication::Slave { end: what };
+            .replication = ReplicationStatus::Slave { end: what };
         let plan = plan(&cluster, &observed);
         assert_eq!(restart(&plan), None);
         assert_eq!(plan.waiting.as_deref(), Some(said));
     }
     // The master reports that this slave is not in sync.
     let mut away = observed.clone();
-    if let Replication::Master { slaves, .. } = &mut pod(&mut away, "demo-broker-1-0")
+    if let ReplicationStatus::Master { slaves, .. } = &mut pod(&mut away, "demo-broker-1-0")
         .server
         .as_mut()
         .unwrap()
@@ -436,7 +436,7 @@ fn a_roll_waits_for_a_slave_that_is_behind_or_away() {
 #[test]
 fn what_a_broker_says_of_itself_is_told() {
     let cluster = cluster(json!({"mode": "2m-2s-sync"}));
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     let lost = pod(&mut observed, "demo-broker-0-0");
     lost.ready = false;
     lost.server.as_mut().unwrap().not_ready = Some("asks its slaves".to_owned());
@@ -449,13 +449,13 @@ fn what_a_broker_says_of_itself_is_told() {
 #[test]
 fn a_majority_of_members_that_are_caught_up_stays() {
     let cluster = dledger(3);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
     // n2 came back without its volume, so it may not vote. It restarts first, and no other pod restarts meanwhile.
-    peer(&mut observed, "n2", |peer| peer.sure = false);
+    peer(&mut observed, "n2", |peer| peer.recovered = false);
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-2"));
     pod(&mut observed, "demo-broker-0-2").revision = Some("r2".to_owned());
     let held = plan(&cluster, &observed);
@@ -478,8 +478,8 @@ fn a_majority_of_members_that_are_caught_up_stays() {
         )
     );
     // The warning that no member may be stopped also appears without a rolling restart.
-    let steady = with_copies(&cluster);
-    let told = |observed: &Observed| {
+    let steady = with_replication(&cluster);
+    let told = |observed: &ObservedCluster| {
         let plan = plan(&cluster, observed);
         let at = |time: &str| serde_json::from_value(json!(time)).unwrap();
         let now = at("2026-01-01T00:00:00Z");
@@ -510,7 +510,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     assert_eq!(restart(&plan(&cluster, &observed)), None);
     // Two of five members may be down, but not three.
     let cluster = dledger(5);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
@@ -536,10 +536,10 @@ fn a_majority_of_members_that_are_caught_up_stays() {
 #[test]
 fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
     let cluster = dledger(3);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     for pod in &mut observed.pods {
         if let Some(ServerReport {
-            replication: Replication::Member(member),
+            replication: ReplicationStatus::Member(member),
             ..
         }) = &mut pod.server
         {
@@ -554,7 +554,7 @@ fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
 #[test]
 fn a_member_that_is_not_ready_is_restarted_before_a_name_server_that_is() {
     let cluster = dledger(3);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     pod(&mut observed, "demo-broker-0-0").ready = false;
     peer(&mut observed, "n0", |peer| peer.active = false);
@@ -564,7 +564,7 @@ fn a_member_that_is_not_ready_is_restarted_before_a_name_server_that_is() {
 #[test]
 fn a_leader_that_is_not_well_goes_last_all_the_same() {
     let cluster = dledger(3);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
@@ -598,7 +598,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
 #[test]
 fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() {
     let cluster = dledger(3);
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
@@ -623,7 +623,7 @@ fn while_nobody_tells_who_leads_only_members_that_are_not_ready_are_restarted() 
 fn members_that_are_asked_for_join_one_by_one() {
     let (three, five) = (dledger(3), dledger(5));
     // One new pod is started. The second one waits for it.
-    let first = plan(&five, &with_copies(&three));
+    let first = plan(&five, &with_replication(&three));
     assert_eq!(first.member_step, None);
     assert_eq!(
         first.objects.stateful_sets[1]
@@ -636,10 +636,10 @@ fn members_that_are_asked_for_join_one_by_one() {
     assert!(first.objects.config_of("demo-broker-0-3").is_some());
     let mut four = three.clone();
     four.broker.replicas_per_group = 4;
-    let mut observed = with_copies(&four);
+    let mut observed = with_replication(&four);
     for pod in &mut observed.pods {
         let server = pod.server.as_mut().unwrap();
-        if let Replication::Member(member) = &mut server.replication {
+        if let ReplicationStatus::Member(member) = &mut server.replication {
             member.peers.retain(|peer| peer.id != "n3");
         }
     }
@@ -647,13 +647,13 @@ fn members_that_are_asked_for_join_one_by_one() {
     assert_eq!(step.leader, "demo-broker-0-1");
     assert_eq!(
         step.change,
-        MemberChange::Add {
+        MembershipChange::Add {
             id: "n3".to_owned(),
             address: "demo-broker-0-3.demo-broker-0.shop.svc:40911".to_owned()
         }
     );
     // The new member is a learner, so the next one waits.
-    let mut observed = with_copies(&four);
+    let mut observed = with_replication(&four);
     peer(&mut observed, "n3", |peer| peer.voter = false);
     let learning = plan(&five, &observed);
     assert_eq!(learning.member_step, None);
@@ -669,7 +669,7 @@ fn members_that_are_asked_for_join_one_by_one() {
         learning.waiting.as_deref(),
         Some("broker-0 changes further when demo-broker-0-3 votes")
     );
-    let grown = plan(&five, &with_copies(&four));
+    let grown = plan(&five, &with_replication(&four));
     assert_eq!(
         grown.objects.stateful_sets[1]
             .spec
@@ -683,25 +683,25 @@ fn members_that_are_asked_for_join_one_by_one() {
 #[test]
 fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let (three, five) = (dledger(3), dledger(5));
-    let observed = with_copies(&five);
+    let observed = with_replication(&five);
     let step = plan(&three, &observed).member_step.unwrap();
     assert_eq!(
         step.change,
-        MemberChange::Remove {
+        MembershipChange::Remove {
             id: "n4".to_owned()
         }
     );
     let mut leads = observed.clone();
     for pod in &mut leads.pods {
         let server = pod.server.as_mut().unwrap();
-        if let Replication::Member(member) = &mut server.replication {
+        if let ReplicationStatus::Member(member) = &mut server.replication {
             member.leads = member.id == "n4";
         }
     }
     let step = plan(&three, &leads).member_step.unwrap();
     assert_eq!(
         step.change,
-        MemberChange::Transfer {
+        MembershipChange::Transfer {
             to: "n0".to_owned()
         }
     );
@@ -710,7 +710,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let mut gone = observed.clone();
     for pod in &mut gone.pods {
         let server = pod.server.as_mut().unwrap();
-        if let Replication::Member(member) = &mut server.replication {
+        if let ReplicationStatus::Member(member) = &mut server.replication {
             member.peers.retain(|peer| peer.id != "n4");
         }
     }
@@ -735,18 +735,18 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let step = plan(&three, &gone).member_step.unwrap();
     assert_eq!(
         step.change,
-        MemberChange::Remove {
+        MembershipChange::Remove {
             id: "n3".to_owned()
         }
     );
     // A member whose pod was removed too early is still removed from the group.
-    let mut stray = with_copies(&five);
+    let mut stray = with_replication(&five);
     stray.pods.retain(|pod| pod.name != "demo-broker-0-4");
     stray.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(4);
     let step = plan(&three, &stray).member_step.unwrap();
     assert_eq!(
         step.change,
-        MemberChange::Remove {
+        MembershipChange::Remove {
             id: "n4".to_owned()
         }
     );
@@ -759,7 +759,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
             json!({"mode": "2m-2s-sync", "broker": {"groups": 1, "replicasPerGroup": replicas}}),
         )
     };
-    let replicas = |plan: &Plan| {
+    let replicas = |plan: &ReconcilePlan| {
         plan.objects.stateful_sets[1]
             .spec
             .as_ref()
@@ -767,7 +767,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
             .replicas
     };
     let multi = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}}));
-    let observed = with_copies(&sync(3));
+    let observed = with_replication(&sync(3));
     // The master still waits for a copy of each message.
     let first = plan(&multi, &observed);
     assert_eq!(
@@ -801,7 +801,7 @@ fn slaves_go_one_by_one_when_nobody_counts_on_them() {
         .server
         .as_mut()
         .unwrap()
-        .replication = Replication::Slave { end: 0 };
+        .replication = ReplicationStatus::Slave { end: 0 };
     let held = plan(&sync(2), &behind);
     assert_eq!(replicas(&held), Some(3));
     assert_eq!(
@@ -821,7 +821,7 @@ fn multi_file(cluster: &ValidatedCluster) -> String {
 }
 
 /// The order in which brokers restart, if every restarted one is healthy again at once.
-fn brokers_restarted(cluster: &ValidatedCluster, observed: &mut Observed) -> Vec<String> {
+fn brokers_restarted(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> Vec<String> {
     let mut order = Vec::new();
     while let Some(restart) = plan(cluster, observed).restart {
         pod(observed, &restart.pod).revision = Some("r2".to_owned());
@@ -841,10 +841,10 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
         json!({"mode": "dledger"}),
     ] {
         let cluster = cluster(spec);
-        let mut all_answer = with_copies(&cluster);
+        let mut all_answer = with_replication(&cluster);
         new_image(&mut all_answer);
         let first = plan(&cluster, &all_answer).restart.unwrap().pod;
-        for wanted in wanted_pods(&cluster) {
+        for wanted in desired_pods(&cluster) {
             let mut observed = all_answer.clone();
             pod(&mut observed, &wanted.pod).server = None;
             let held = plan(&cluster, &observed);
@@ -864,7 +864,7 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
 #[test]
 fn half_an_answer_of_a_group_holds_its_roll() {
     let cluster = cluster(json!({"mode": "2m-2s-async", "broker": {"groups": 1}}));
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     for done in ["demo-namesrv-0", "demo-namesrv-1", "demo-broker-0-1"] {
         pod(&mut observed, done).revision = Some("r2".to_owned());
@@ -873,17 +873,17 @@ fn half_an_answer_of_a_group_holds_its_roll() {
     for (name, says, expected) in [
         (
             "demo-broker-0-0",
-            Replication::Unknown,
+            ReplicationStatus::Unknown,
             "demo-broker-0-0 does not report the state of its slaves",
         ),
         (
             "demo-broker-0-0",
-            Replication::Slave { end: 0 },
+            ReplicationStatus::Slave { end: 0 },
             "demo-broker-0-0 does not report the state of its slaves",
         ),
         (
             "demo-broker-0-1",
-            Replication::Unknown,
+            ReplicationStatus::Unknown,
             "demo-broker-0-1 does not report the end of its log",
         ),
     ] {
@@ -900,13 +900,13 @@ fn half_an_answer_of_a_group_holds_its_roll() {
 #[test]
 fn a_slave_that_is_behind_goes_first_in_its_group_and_holds_up_no_group_before_it() {
     let cluster = cluster(json!({"mode": "2m-2s-async", "broker": {"replicasPerGroup": 3}}));
-    let mut observed = with_copies(&cluster);
+    let mut observed = with_replication(&cluster);
     new_image(&mut observed);
     let slave = pod(&mut observed, "demo-broker-1-1")
         .server
         .as_mut()
         .unwrap();
-    slave.replication = Replication::Slave { end: 0 };
+    slave.replication = ReplicationStatus::Slave { end: 0 };
     assert_eq!(
         brokers_restarted(&cluster, &mut observed),
         [
@@ -920,7 +920,7 @@ fn a_slave_that_is_behind_goes_first_in_its_group_and_holds_up_no_group_before_i
         .server
         .as_mut()
         .unwrap();
-    slave.replication = Replication::Slave { end: 1 << 40 };
+    slave.replication = ReplicationStatus::Slave { end: 1 << 40 };
     assert_eq!(
         brokers_restarted(&cluster, &mut observed),
         ["demo-broker-1-2", "demo-broker-1-0"]

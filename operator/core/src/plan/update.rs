@@ -9,19 +9,19 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec};
 
-use super::Observed;
+use super::ObservedCluster;
 use crate::build::{
-    ANNOTATION_ASKED, ANNOTATION_FILES, ANNOTATION_TEMPLATE, ANNOTATION_VERSION, Objects, build,
-    config_hash, note_origin, with_dynamic_part,
+    ANNOTATION_FILES, ANNOTATION_SPEC_HASH, ANNOTATION_TEMPLATE, ANNOTATION_VERSION,
+    ClusterObjects, annotate_origin, build, config_hash, with_dynamic_part,
 };
-use crate::turn::Update;
+use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::ValidatedCluster;
 
 /// All objects as they should be now, and the update that waits, if there is one.
-pub(super) fn build_for_now(
+pub(super) fn build_effective(
     cluster: &ValidatedCluster,
-    observed: &Observed,
-) -> (Objects, Option<Update>) {
+    observed: &ObservedCluster,
+) -> (ClusterObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
     let mut update = None;
     // A cluster without pods has nothing to restart.
@@ -33,15 +33,15 @@ pub(super) fn build_for_now(
         let name = set.metadata.name.clone().unwrap_or_default();
         let live = observed.stateful_set(&name);
         let live_files = observed.config_files.get(&name);
-        let Some(kept) = live.and_then(|live| kept(set, files, live, live_files)) else {
+        let Some(kept) = live.and_then(|live| pinned_settings(set, files, live, live_files)) else {
             continue;
         };
         if let Some(spec) = &mut set.spec {
             spec.template = kept.template;
         }
         files.data = Some(kept.files);
-        note_origin(set, files, &kept.asked, &kept.version);
-        update.get_or_insert_with(|| Update {
+        annotate_origin(set, files, &kept.asked, &kept.version);
+        update.get_or_insert_with(|| PendingUpgrade {
             from: Some(kept.version).filter(|version| !version.is_empty()),
             to: cluster.operator_version.clone(),
             waits: None,
@@ -51,7 +51,7 @@ pub(super) fn build_for_now(
 }
 
 /// What stays of a StatefulSet and its ConfigMap.
-struct Kept {
+struct PinnedPodSettings {
     template: PodTemplateSpec,
     files: BTreeMap<String, String>,
     asked: String,
@@ -59,25 +59,25 @@ struct Kept {
 }
 
 /// `None` if nothing has to stay: the new version builds the same, or the user asks for something else.
-fn kept(
+fn pinned_settings(
     built: &StatefulSet,
     files: &ConfigMap,
     live: &StatefulSet,
     live_files: Option<&BTreeMap<String, String>>,
-) -> Option<Kept> {
-    let asked = note(built, ANNOTATION_ASKED)?;
-    let version = note(live, ANNOTATION_VERSION).unwrap_or_default();
-    if note(live, ANNOTATION_ASKED).is_some_and(|before| before != asked) {
+) -> Option<PinnedPodSettings> {
+    let asked = annotation(built, ANNOTATION_SPEC_HASH)?;
+    let version = annotation(live, ANNOTATION_VERSION).unwrap_or_default();
+    if annotation(live, ANNOTATION_SPEC_HASH).is_some_and(|before| before != asked) {
         return None;
     }
     // The first versions of the operator wrote no notes. Then the template stays as it is.
-    let template = match note(live, ANNOTATION_TEMPLATE) {
+    let template = match annotation(live, ANNOTATION_TEMPLATE) {
         Some(text) => serde_json::from_str(text).ok()?,
         None => live.spec.as_ref()?.template.clone(),
     };
     let there = live_files?;
     // If somebody edited a file, its old content is lost, so this update cannot wait.
-    let noted = note(live, ANNOTATION_FILES).into_iter();
+    let noted = annotation(live, ANNOTATION_FILES).into_iter();
     let noted = noted.flat_map(|list| list.split(','));
     let is = there.values().map(|text| config_hash(text.as_bytes()));
     if noted.zip(is).any(|(noted, is)| noted != is) {
@@ -98,7 +98,7 @@ fn kept(
         let text = old.map_or_else(|| text.clone(), |old| with_dynamic_part(old, &text));
         (name, text)
     });
-    Some(Kept {
+    Some(PinnedPodSettings {
         template,
         files: merged.collect(),
         asked: asked.to_owned(),
@@ -106,16 +106,19 @@ fn kept(
     })
 }
 
-fn note<'a>(set: &'a StatefulSet, name: &str) -> Option<&'a str> {
+fn annotation<'a>(set: &'a StatefulSet, name: &str) -> Option<&'a str> {
     let annotations = set.metadata.annotations.as_ref()?;
     annotations.get(name).map(String::as_str)
 }
 
 /// The version whose pod settings a cluster has; an older one as long as any pod has its settings.
-pub fn settings_version(plan: &super::Plan) -> Option<String> {
+pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let own = plan.cluster.operator_version.as_str();
     let sets = plan.objects.stateful_sets.iter();
-    let versions = || sets.clone().filter_map(|set| note(set, ANNOTATION_VERSION));
+    let versions = || {
+        sets.clone()
+            .filter_map(|set| annotation(set, ANNOTATION_VERSION))
+    };
     let older = versions().find(|version| *version != own);
     let version = older.unwrap_or(own);
     Some(version.to_owned()).filter(|version| !version.is_empty())

@@ -5,10 +5,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::api::{ConsoleStatus, RocketClusterStatus, WaitStatus};
 use crate::build::console::addresses;
 use crate::build::names;
-use crate::plan::Observed;
+use crate::plan::ObservedCluster;
 use crate::validate::ValidatedCluster;
 
-pub(super) fn row(cluster: &ValidatedCluster, observed: &Observed) -> Option<ConsoleStatus> {
+pub(super) fn console_status(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> Option<ConsoleStatus> {
     let (address, external_address) = addresses(cluster, cluster.console.as_ref()?);
     Some(ConsoleStatus {
         ready: is_available(observed),
@@ -17,21 +20,21 @@ pub(super) fn row(cluster: &ValidatedCluster, observed: &Observed) -> Option<Con
     })
 }
 
-fn is_available(observed: &Observed) -> bool {
+fn is_available(observed: &ObservedCluster) -> bool {
     observed.console.as_ref().is_some_and(|c| c.available)
 }
 
 /// The wait for the console, while it should run and does not.
 pub(super) fn wait(
     cluster: &ValidatedCluster,
-    observed: &Observed,
+    observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Option<WaitStatus> {
     let is_wanted = cluster.console.is_some() && !cluster.hibernated && !cluster.paused;
     (is_wanted && !is_available(observed)).then(|| {
         let name = names::console(&cluster.name);
-        let message = match trouble(cluster, observed) {
+        let message = match failure_reason(cluster, observed) {
             Some(trouble) => trouble,
             None => format!("{name} is being started"),
         };
@@ -40,7 +43,10 @@ pub(super) fn wait(
 }
 
 /// Why the console does not run, or keeps its old settings.
-pub(super) fn trouble(cluster: &ValidatedCluster, observed: &Observed) -> Option<String> {
+pub(super) fn failure_reason(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> Option<String> {
     let trouble = observed.console.as_ref()?.trouble.as_ref()?;
     cluster.console.as_ref()?;
     Some(format!("{}: {trouble}", names::console(&cluster.name)))

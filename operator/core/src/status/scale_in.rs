@@ -4,8 +4,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{DEADLINE_EXCEEDED, LONG_WAIT_SECONDS, list};
 use crate::api::{RocketClusterStatus, ScaleInStatus, ScaleInStep};
-use crate::plan::Plan;
-use crate::plan::scaling::{ScaleIn, Unread};
+use crate::plan::ReconcilePlan;
+use crate::plan::scaling::{BrokerBacklog, ScaleInProgress};
 
 /// Reason of `Progressing`.
 pub(super) const SCALING_IN: &str = "ScalingIn";
@@ -18,13 +18,13 @@ const BLOCKED_AFTER_SECONDS: i64 = 30;
 pub const REMEDY: &str = "start the consumers, or name what does not count in spec.broker.scaleIn";
 
 /// The row in the status. It keeps its time until there is progress.
-pub(super) fn row(
-    plan: &Plan,
+pub(super) fn scale_in_status(
+    plan: &ReconcilePlan,
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = scale_in.left.as_ref().map(Unread::messages);
+    let messages = scale_in.left.as_ref().map(BrokerBacklog::messages);
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let stands_still = before.filter(|before| {
         let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);
@@ -40,14 +40,14 @@ pub(super) fn row(
 }
 
 /// Reason and message if the removal takes too long, or if it waits for the user.
-pub(super) fn trouble(
-    plan: &Plan,
+pub(super) fn degraded_reason(
+    plan: &ReconcilePlan,
     row: Option<&ScaleInStatus>,
     now: &Time,
 ) -> Option<(&'static str, String)> {
     let (scale_in, row) = (plan.scaling.scale_in.as_ref()?, row?);
     let lasts = now.0.as_second() - row.progressed.0.as_second();
-    let is_stuck = scale_in.left.as_ref().is_some_and(Unread::is_stuck);
+    let is_stuck = scale_in.left.as_ref().is_some_and(BrokerBacklog::is_stuck);
     if is_stuck && lasts >= BLOCKED_AFTER_SECONDS {
         return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
     }
@@ -65,7 +65,7 @@ pub(super) fn trouble(
 }
 
 /// What the removal is waiting for. It has no numbers that change all the time.
-pub fn message(scale_in: &ScaleIn) -> String {
+pub fn message(scale_in: &ScaleInProgress) -> String {
     let group = &scale_in.group;
     let reasons = match (&scale_in.waiting, &scale_in.left) {
         (Some(waiting), _) => vec![waiting.clone()],
@@ -91,7 +91,7 @@ pub fn message(scale_in: &ScaleIn) -> String {
     }
 }
 
-fn reasons(left: &Unread) -> Vec<String> {
+fn reasons(left: &BrokerBacklog) -> Vec<String> {
     let mut reasons = Vec::new();
     for group in left.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(

@@ -95,7 +95,7 @@ fn refusals_and_failing_pods_degrade() {
         "demo-namesrv-1: ImagePullBackOff: no such image. Remedy: check spec.image, and imagePullSecrets in spec.broker.pod and spec.nameServer.pod"
     );
     let mut refused_plan = plan(&cluster, &observed);
-    refused_plan.refusals.push(crate::plan::Refusal {
+    refused_plan.refusals.push(crate::plan::RejectedChange {
         reason: "ModeChangeRefused",
         message: "no".to_owned(),
     });
@@ -124,7 +124,7 @@ fn a_spec_that_cannot_be_used_keeps_what_was_known() {
         "2",
         before.clone(),
         Some(3),
-        &Failure {
+        &ReconcileFailure {
             reason: "ApplyFailed",
             message: "boom",
             only_user: false,
@@ -155,14 +155,14 @@ fn figures_that_always_move_are_no_news() {
     other.broker_groups = vec![group(2)];
     other.brokers[0].lag_bytes = None;
     other.conditions[1].message = "x is 777777 bytes behind, 3 to go".to_owned();
-    assert_eq!(without_figures(&one), without_figures(&other));
+    assert_eq!(without_statistics(&one), without_statistics(&other));
     other.conditions[1].message = "x is 777777 bytes behind, 2 to go".to_owned();
-    assert_ne!(without_figures(&one), without_figures(&other));
+    assert_ne!(without_statistics(&one), without_statistics(&other));
 }
 
 #[test]
 fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
-    use crate::plan::{Member, Peer, Replication};
+    use crate::plan::{RaftMemberStatus, RaftPeerStatus, ReplicationStatus};
 
     let cluster = fixtures::cluster(json!({"mode": "dledger"}));
     let mut observed = healthy(&cluster);
@@ -173,7 +173,7 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
             continue;
         };
         let id = format!("n{ordinal}");
-        pod.server.as_mut().unwrap().replication = Replication::Member(Member {
+        pod.server.as_mut().unwrap().replication = ReplicationStatus::Member(RaftMemberStatus {
             leads: id == "n1",
             id,
             term: 4,
@@ -181,12 +181,12 @@ fn a_group_that_elects_tells_its_leader_its_term_and_how_far_everybody_is() {
             applied_index: 89,
             commit_offset: 9_000,
             peers: [("n0", 7), ("n1", 0), ("n2", 64 << 20)]
-                .map(|(id, lag_bytes)| Peer {
+                .map(|(id, lag_bytes)| RaftPeerStatus {
                     id: id.to_owned(),
                     lag_bytes,
                     voter: true,
                     active: true,
-                    sure: true,
+                    recovered: true,
                 })
                 .to_vec(),
         });
@@ -219,8 +219,8 @@ fn minute(minute: i64) -> Time {
 #[test]
 fn every_wait_has_a_reason_and_an_end() {
     let cluster = fixtures::cluster(json!({"mode": "2m-2s-async"}));
-    type Spoil = fn(&mut Observed);
-    let spoilt: [(&str, Spoil, &str); 7] = [
+    type FaultInjector = fn(&mut ObservedCluster);
+    let spoilt: [(&str, FaultInjector, &str); 7] = [
         (
             "a pod that is not made",
             |o| o.pods.retain(|pod| pod.name != "demo-broker-0-0"),
@@ -265,9 +265,9 @@ fn every_wait_has_a_reason_and_an_end() {
         for pod in &mut observed.pods {
             let slave = pod.name.ends_with("-1");
             pod.server.as_mut().unwrap().replication = if slave {
-                crate::plan::Replication::Slave { end: 1 }
+                crate::plan::ReplicationStatus::Slave { end: 1 }
             } else {
-                crate::plan::Replication::Master {
+                crate::plan::ReplicationStatus::Master {
                     end: 1,
                     slaves: Vec::new(),
                 }
@@ -374,7 +374,7 @@ fn a_roll_of_many_pods_is_no_long_wait() {
 }
 
 /// Runs the health check for Argo CD, as Argo CD does, and returns its verdict.
-fn argo_says(spec: serde_json::Value, status: &RocketClusterStatus) -> String {
+fn argo_health(spec: serde_json::Value, status: &RocketClusterStatus) -> String {
     let file = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../deploy/argocd/health.yaml"
@@ -396,25 +396,25 @@ fn argo_cd_sees_how_a_cluster_is() {
     let cluster = cluster();
     let observed = healthy(&cluster);
     let well = status(&plan(&cluster, &observed), &observed, None, &at(0));
-    assert_eq!(argo_says(json!({}), &well), "Healthy");
+    assert_eq!(argo_health(json!({}), &well), "Healthy");
     for why in ["paused", "hibernated"] {
-        assert_eq!(argo_says(json!({why: true}), &well), "Suspended");
+        assert_eq!(argo_health(json!({why: true}), &well), "Suspended");
     }
     let nobody_looked = RocketClusterStatus {
         observed_generation: Some(-1),
         ..RocketClusterStatus::default()
     };
-    assert_eq!(argo_says(json!({}), &nobody_looked), "Progressing");
+    assert_eq!(argo_health(json!({}), &nobody_looked), "Progressing");
     let mut rolls = observed.clone();
     rolls.pods[0].revision = Some("r0".to_owned());
     let rolls = status(&plan(&cluster, &rolls), &rolls, Some(&well), &at(1));
-    assert_eq!(argo_says(json!({}), &rolls), "Progressing");
+    assert_eq!(argo_health(json!({}), &rolls), "Progressing");
     let mut fails = observed.clone();
     fails.pods[0].trouble = Some("ImagePullBackOff".to_owned());
     let fails = status(&plan(&cluster, &fails), &fails, Some(&well), &at(1));
-    assert_eq!(argo_says(json!({}), &fails), "Degraded");
+    assert_eq!(argo_health(json!({}), &fails), "Degraded");
     let refused = refused("2", Some(3), "InvalidSpec", "no", Some(&well), &at(1));
-    assert_eq!(argo_says(json!({}), &refused), "Degraded");
+    assert_eq!(argo_health(json!({}), &refused), "Degraded");
 }
 
 #[test]
@@ -422,7 +422,7 @@ fn a_console_is_told_and_does_not_decide_whether_the_cluster_is_ready() {
     let spec = json!({"mode": "multi-master", "console": {"ingress": {"host": "mq.example.org", "path": "/mq"}}});
     let cluster = fixtures::cluster(spec);
     let mut observed = healthy(&cluster);
-    let says = |observed: &Observed, previous: Option<&RocketClusterStatus>, now: &Time| {
+    let says = |observed: &ObservedCluster, previous: Option<&RocketClusterStatus>, now: &Time| {
         status(&plan(&cluster, observed), observed, previous, now)
     };
     let first = says(&observed, None, &minute(0));
@@ -467,7 +467,7 @@ fn a_cluster_begins_with_a_backup_only_once() {
     let mut cluster = fixtures::cluster(spec);
     let (up, mut down) = (healthy(&cluster), healthy(&cluster));
     down.pods.retain(|pod| pod.name != "demo-broker-1-0");
-    let of = |cluster: &ValidatedCluster, observed: &Observed, previous| {
+    let of = |cluster: &ValidatedCluster, observed: &ObservedCluster, previous| {
         status(&plan(cluster, observed), observed, previous, &at(0))
     };
     assert!(!of(&cluster, &down, None).restored);

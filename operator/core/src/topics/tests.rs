@@ -1,6 +1,6 @@
 use super::*;
 
-fn topic(object: &str, second: u32, spec: Value) -> Declaration {
+fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
     let mut all = json!({"cluster": "demo"});
     all.as_object_mut()
         .unwrap()
@@ -15,10 +15,10 @@ fn topic(object: &str, second: u32, spec: Value) -> Declaration {
 }
 
 /// A broker group with these topics.
-fn broker(name: &str, topics: Value) -> BrokerGroup {
+fn broker(name: &str, topics: Value) -> BrokerGroupMetadata {
     let table = topics.as_object().unwrap().clone().into_iter();
     let table = table.map(|(name, row)| (name, fields(row))).collect();
-    BrokerGroup::new(name, Ok(table))
+    BrokerGroupMetadata::new(name, Ok(table))
 }
 
 fn row(queues: i32) -> Value {
@@ -34,12 +34,19 @@ fn now() -> Time {
 }
 
 fn says(
-    declaration: &Declaration,
-    all: &[Declaration],
-    brokers: &[BrokerGroup],
-    failures: &Failures,
+    declaration: &DesiredMetadata,
+    all: &[DesiredMetadata],
+    brokers: &[BrokerGroupMetadata],
+    failures: &ChangeFailures,
 ) -> (String, String, Vec<String>) {
-    let status = status(Kind::Topic, declaration, all, brokers, failures, &now());
+    let status = status(
+        MetadataKind::Topic,
+        declaration,
+        all,
+        brokers,
+        failures,
+        &now(),
+    );
     let ready = &status.conditions[0];
     let others = status.conditions[1..].iter().map(|c| c.type_.clone());
     (
@@ -50,8 +57,8 @@ fn says(
 }
 
 /// The changes as `broker name: field=value`, only with the fields that differ.
-fn changes(plan: &Plan) -> Vec<String> {
-    let describe = |change: &Change| {
+fn changes(plan: &MetadataPlan) -> Vec<String> {
+    let describe = |change: &MetadataChange| {
         let differs = |(field, value): &(&String, &Value)| {
             change.before.as_ref().and_then(|b| b.get(*field)) != Some(*value)
         };
@@ -90,7 +97,7 @@ fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
         ),
     ] {
         let plan = plan(
-            Kind::Topic,
+            MetadataKind::Topic,
             &[topic("orders", 0, spec.clone())],
             &brokers,
             &BTreeSet::new(),
@@ -104,9 +111,9 @@ fn a_topic_is_created_adopted_and_put_back_and_others_are_left_alone() {
 fn queues_are_taken_away_only_when_nobody_can_miss_them() {
     let orders = [topic("orders", 0, json!({"queues": 2}))];
     let mut broker = broker("broker-0", json!({"orders": row(8)}));
-    let now = |broker: &BrokerGroup| {
+    let now = |broker: &BrokerGroupMetadata| {
         let plan = plan(
-            Kind::Topic,
+            MetadataKind::Topic,
             &orders,
             std::slice::from_ref(broker),
             &names(&[]),
@@ -128,7 +135,7 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
         assert_eq!(now(&broker), expected, "{in_use}");
     }
     broker.in_use.insert("orders".to_owned(), 5);
-    let (ready, message, _) = says(&orders[0], &orders, &[broker], &Failures::new());
+    let (ready, message, _) = says(&orders[0], &orders, &[broker], &ChangeFailures::new());
     assert_eq!(ready, "True AsAsked");
     assert!(
         message.ends_with(
@@ -150,10 +157,10 @@ fn the_oldest_object_counts() {
         topic("twin", 1, json!({"topic": "orders", "queues": 9})),
     ];
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
-    let plan = plan(Kind::Topic, &all, &brokers, &names(&[]));
+    let plan = plan(MetadataKind::Topic, &all, &brokers, &names(&[]));
     assert!(plan.changes.is_empty(), "{plan:?}");
     assert_eq!(plan.notes, names(&["orders"]));
-    let (ready, message, others) = says(&all[0], &all, &brokers, &Failures::new());
+    let (ready, message, others) = says(&all[0], &all, &brokers, &ChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
         (
@@ -162,7 +169,7 @@ fn the_oldest_object_counts() {
             vec!["Stalled".to_owned()]
         )
     );
-    let (ready, message, others) = says(&all[1], &all, &brokers, &Failures::new());
+    let (ready, message, others) = says(&all[1], &all, &brokers, &ChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
         (
@@ -184,20 +191,20 @@ fn what_lost_its_object_is_deleted_if_it_was_noted() {
         ),
         broker("broker-1", json!({"orders": row(4)})),
     ];
-    let first = plan(Kind::Topic, &kept, &brokers, &noted);
+    let first = plan(MetadataKind::Topic, &kept, &brokers, &noted);
     // The object of `orders` says Retain now.
     assert_eq!(first.notes, names(&["gone"]));
-    let deletion = Deletion {
+    let deletion = MetadataDeletion {
         name: "gone".to_owned(),
         brokers: vec!["broker-0".to_owned()],
         everywhere: true,
     };
     assert_eq!(first.deletions, std::slice::from_ref(&deletion));
     brokers[1].table = Err("broker-1 has no master".to_owned());
-    let later = plan(Kind::Topic, &kept, &brokers, &noted);
+    let later = plan(MetadataKind::Topic, &kept, &brokers, &noted);
     assert_eq!(
         later.deletions,
-        [Deletion {
+        [MetadataDeletion {
             everywhere: false,
             ..deletion
         }]
@@ -218,9 +225,9 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         broker("broker-2", json!({"orders": row(8)})),
     ];
     brokers[2].leaves = true;
-    keep_keys(&mut brokers, &[]);
-    let now = |brokers: &[BrokerGroup]| {
-        let plan = plan(Kind::Topic, &declared, brokers, &names(&[]));
+    pin_ordered_topics(&mut brokers, &[]);
+    let now = |brokers: &[BrokerGroupMetadata]| {
+        let plan = plan(MetadataKind::Topic, &declared, brokers, &names(&[]));
         let changes = plan.changes.into_iter();
         let changes: Vec<String> = changes
             .map(|c| format!("{} {}", c.broker, c.name))
@@ -232,34 +239,34 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
     );
-    let (ready, message, _) = says(&declared[0], &declared, &brokers, &Failures::new());
+    let (ready, message, _) = says(&declared[0], &declared, &brokers, &ChangeFailures::new());
     assert_eq!(ready, "True AsAsked");
     assert!(
         message
             .starts_with("the topic keyed is on 1 of 2 broker groups; broker-1 stays without it"),
         "{message}"
     );
-    keep_keys(&mut brokers, &["keyed".to_owned()]);
+    pin_ordered_topics(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
 }
 
 #[test]
 fn a_status_says_who_is_missing_and_who_refuses() {
     let orders = [topic("orders", 0, json!({"queues": 4}))];
-    let away = BrokerGroup {
+    let away = BrokerGroupMetadata {
         table: Err("broker-1 has no master".to_owned()),
         ..broker("broker-1", json!({}))
     };
     let brokers = [broker("broker-0", json!({"orders": row(4)})), away];
     assert_eq!(
-        says(&orders[0], &orders, &brokers, &Failures::new()),
+        says(&orders[0], &orders, &brokers, &ChangeFailures::new()),
         (
             "False WaitsForBrokers".to_owned(),
             "the topic orders is on 1 of 2 broker groups; the others get it as soon as possible: broker-1 has no master".to_owned(),
             vec!["Reconciling".to_owned()]
         )
     );
-    let failure = Failure {
+    let failure = ChangeFailure {
         refused: true,
         why: "no".to_owned(),
     };
@@ -276,11 +283,11 @@ fn a_status_says_who_is_missing_and_who_refuses() {
     let compacted = [topic("orders", 0, json!({"cleanupPolicy": "Compaction"}))];
     let brokers = &brokers[..1];
     assert!(
-        plan(Kind::Topic, &compacted, brokers, &names(&[]))
+        plan(MetadataKind::Topic, &compacted, brokers, &names(&[]))
             .changes
             .is_empty()
     );
-    let (_, message, _) = says(&compacted[0], &compacted, brokers, &Failures::new());
+    let (_, message, _) = says(&compacted[0], &compacted, brokers, &ChangeFailures::new());
     assert!(
         message.starts_with("spec.cleanupPolicy: broker-0 has the topic orders with DELETE"),
         "{message}"
@@ -291,14 +298,14 @@ fn a_status_says_who_is_missing_and_who_refuses() {
 fn a_status_keeps_its_times_and_has_the_generation() {
     let mut orders = topic("orders", 0, json!({}));
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
-    let at = |declaration: &Declaration, now: Time| {
+    let at = |declaration: &DesiredMetadata, now: Time| {
         let all = std::slice::from_ref(declaration);
         status(
-            Kind::Topic,
+            MetadataKind::Topic,
             declaration,
             all,
             &brokers,
-            &Failures::new(),
+            &ChangeFailures::new(),
             &now,
         )
     };
@@ -310,7 +317,7 @@ fn a_status_keeps_its_times_and_has_the_generation() {
             first.broker_groups.as_deref(),
             first.when_deleted
         ),
-        (Some("orders"), Some("1/1"), Some(Retention::Retain))
+        (Some("orders"), Some("1/1"), Some(RetentionPolicy::Retain))
     );
     orders.status = Some(first.clone());
     assert_eq!(
@@ -331,7 +338,7 @@ fn consumer_groups_have_the_names_of_the_protocol() {
         json!({"Billing_1": {"retryMaxTimes": 16, "consumeEnable": true, "brokerId": 0}}),
     )];
     let plan = plan(
-        Kind::ConsumerGroup,
+        MetadataKind::ConsumerGroup,
         &[group.declaration()],
         &brokers,
         &names(&[]),
@@ -390,12 +397,17 @@ fn rules_of_the_definitions() {
 #[test]
 fn an_object_stays_applied_while_its_cluster_is_unavailable() {
     let mut object = topic("orders", 0, json!({}));
-    let reason = Held {
+    let reason = BlockedReason {
         reason: "ClusterNotReady",
         message: String::new(),
     };
-    assert_eq!(held(&object, &reason, &now()).broker_groups, None);
-    object.status = Some(with(&object, Vec::new(), Some("1/1".to_owned()), &now()));
-    object.status = Some(held(&object, &reason, &now()));
+    assert_eq!(blocked_status(&object, &reason, &now()).broker_groups, None);
+    object.status = Some(status_with(
+        &object,
+        Vec::new(),
+        Some("1/1".to_owned()),
+        &now(),
+    ));
+    object.status = Some(blocked_status(&object, &reason, &now()));
     assert!(object.was_applied());
 }

@@ -20,7 +20,7 @@ fn named(name: &str, spec: Value) -> RocketCluster {
 }
 
 fn problems(cluster: &RocketCluster) -> String {
-    validate(cluster, &Defaults::default())
+    validate(cluster, &OperatorDefaults::default())
         .map(|_| String::new())
         .unwrap_or_else(|invalid| invalid.to_string())
 }
@@ -398,7 +398,7 @@ fn everything_wrong_is_told_at_once() {
             "console": {"pod": {"antiAffinity": "Required"}, "ingress": {"className": "Nginx", "tlsSecretName": "a b", "annotations": {"rocketcluster.io/x": "y"}}},
             "broker": {"groups": 2, "config": {"brokerId": 1}, "pod": {"env": [{"name": "ROCKETMQ_LISTEN_PORT", "value": "1"}], "labels": {"rocketcluster.io/group": "7"}}},
         })),
-        &Defaults::default(),
+        &OperatorDefaults::default(),
     )
     .unwrap_err();
     let paths: Vec<&str> = invalid.0.iter().map(|p| p.path.as_str()).collect();
@@ -419,11 +419,11 @@ fn everything_wrong_is_told_at_once() {
 
 #[test]
 fn defaults_come_from_the_mode_and_the_installation() {
-    let defaults = Defaults {
+    let defaults = OperatorDefaults {
         repository: "reg.example/rc/".to_owned(),
         tag: "1.0".to_owned(),
         pull_policy: PullPolicy::Always,
-        ..Defaults::default()
+        ..OperatorDefaults::default()
     };
     let got = validate(&cluster(json!({"mode": "multi-master"})), &defaults).unwrap();
     assert_eq!(

@@ -11,46 +11,46 @@ use kube::core::DeserializeGuard;
 use kube::runtime::controller::{Action, Config};
 use kube::{Api, ResourceExt};
 use operator_core::api::{BackupPhase, RocketBackup, RocketBackupStatus, RocketCluster};
-use operator_core::backups::{self, Answer, Target};
+use operator_core::backups::{self, BackupProgress, BackupTarget};
 use operator_core::build::BACKUP_PORT;
 use operator_core::status::host_port;
 use tokio_util::sync::CancellationToken;
 
 use super::status::{now, patch};
-use super::{DEBOUNCE, in_each, of_all, retry};
-use crate::agents::{Agents, Wish};
-use crate::context::Context;
-use crate::error::{During, Error, is_not_found};
+use super::{DEBOUNCE, new_controller, retry, run_per_namespace};
+use crate::backup_agent::{BackupAgentClient, BackupRequest};
+use crate::context::ReconcileContext;
+use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// Time until the next question while a backup is being made.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time until the next look if the user has to do something first.
-const LOOK_AGAIN: Duration = Duration::from_secs(15);
+const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
 /// The longest time until the next look at a backup that expires.
-const A_DAY: Duration = Duration::from_secs(86_400);
+const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Limit of brokers that are asked at the same time for one backup.
 const IN_FLIGHT: usize = 32;
 
 /// A RocketBackup, or the error if it cannot be parsed.
-type Guarded = DeserializeGuard<RocketBackup>;
+type GuardedBackup = DeserializeGuard<RocketBackup>;
 
 /// State that all reconciles of this controller share.
-pub struct Shared {
-    pub context: Arc<Context>,
-    pub agents: Arc<dyn Agents>,
+pub struct BackupContext {
+    pub context: Arc<ReconcileContext>,
+    pub agents: Arc<dyn BackupAgentClient>,
 }
 
 /// Serves the backups of these namespaces (all, if there are none in the list) until `shutdown`.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<BackupContext>,
     namespaces: &[String],
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
-    in_each(namespaces, |scope| {
+    run_per_namespace(namespaces, |scope| {
         let (shared, shutdown) = (shared.clone(), shutdown.clone());
         let config = Config::default().concurrency(concurrency);
-        of_all::<Guarded>(&shared.context, scope)
+        new_controller::<GuardedBackup>(&shared.context, scope)
             .with_config(config.debounce(DEBOUNCE))
             .graceful_shutdown_on(async move { shutdown.cancelled().await })
             .run(
@@ -70,8 +70,8 @@ pub async fn run(
 }
 
 /// After a failure, the next reconcile of this object waits longer each time.
-fn error_policy(object: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Action {
-    let counted = failures_of(&object.name_any());
+fn error_policy(object: Arc<GuardedBackup>, error: &Error, shared: Arc<BackupContext>) -> Action {
+    let counted = backoff_key(&object.name_any());
     retry(
         &shared.context,
         &*object,
@@ -82,23 +82,28 @@ fn error_policy(object: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Act
 }
 
 /// The name under which failures are counted. A slash is in no name of an object.
-fn failures_of(backup: &str) -> String {
+fn backoff_key(backup: &str) -> String {
     format!("{backup}/backup")
 }
 
 /// Reconciles one RocketBackup.
-pub async fn reconcile(object: Arc<Guarded>, shared: Arc<Shared>) -> Result<Action, Error> {
+pub async fn reconcile(
+    object: Arc<GuardedBackup>,
+    shared: Arc<BackupContext>,
+) -> Result<Action, Error> {
     // An older definition accepted it. Nobody can save anything for it.
     let Ok(backup) = &object.0 else {
         return Ok(Action::await_change());
     };
-    let next = look(backup, &shared).await?;
+    let next = reconcile_backup(backup, &shared).await?;
     let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());
-    shared.context.recovered(&namespace, &failures_of(&name));
+    shared
+        .context
+        .reset_backoff(&namespace, &backoff_key(&name));
     Ok(next)
 }
 
-async fn look(backup: &RocketBackup, shared: &Shared) -> Result<Action, Error> {
+async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Result<Action, Error> {
     if backup.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
@@ -115,8 +120,13 @@ async fn look(backup: &RocketBackup, shared: &Shared) -> Result<Action, Error> {
     let targets = match backups::targets(backup, cluster.as_ref()) {
         Ok(targets) => targets,
         Err(why) => {
-            write_status(context, backup, &backups::pending(backup, &why, &now())).await?;
-            return Ok(Action::requeue(LOOK_AGAIN));
+            write_status(
+                context,
+                backup,
+                &backups::pending_status(backup, &why, &now()),
+            )
+            .await?;
+            return Ok(Action::requeue(BLOCKED_REQUEUE_INTERVAL));
         }
     };
     let answers = futures::stream::iter(targets).map(|target| async {
@@ -125,37 +135,42 @@ async fn look(backup: &RocketBackup, shared: &Shared) -> Result<Action, Error> {
         if let Some(done) = done {
             let pod = Some(done.pod.clone());
             let (time, bytes) = (done.time.0.as_millisecond(), done.size);
-            return Ok((Target { pod, ..target }, Answer::Done { time, bytes }));
+            return Ok((
+                BackupTarget { pod, ..target },
+                BackupProgress::Done { time, bytes },
+            ));
         }
-        let answer = ask(shared, backup, &namespace, &target).await?;
+        let answer = request_backup(shared, backup, &namespace, &target).await?;
         Ok::<_, Error>((target, answer))
     });
     let answers: Vec<_> = answers.buffered(IN_FLIGHT).collect().await;
     let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let status = backups::asked(backup, &answers, &now());
+    let status = backups::status_from_progress(backup, &answers, &now());
     write_status(context, backup, &status).await?;
     Ok(match status.phase {
-        Some(BackupPhase::Completed) => next_look(&status),
-        _ => Action::requeue(ASK_AGAIN),
+        Some(BackupPhase::Completed) => requeue_action(&status),
+        _ => Action::requeue(POLL_INTERVAL),
     })
 }
 
-async fn ask(
-    shared: &Shared,
+async fn request_backup(
+    shared: &BackupContext,
     backup: &RocketBackup,
     namespace: &str,
-    target: &Target,
-) -> Result<Answer, Error> {
+    target: &BackupTarget,
+) -> Result<BackupProgress, Error> {
     let Some(name) = &target.pod else {
-        return Ok(Answer::Waits(None));
+        return Ok(BackupProgress::Waits(None));
     };
     let pods: Api<Pod> = Api::namespaced(shared.context.client.clone(), namespace);
     let pod = pods.get_opt(name).await;
     let pod = pod.during(|| format!("read the pod {name}"))?;
     let Some(ip) = pod.and_then(|pod| pod.status?.pod_ip) else {
-        return Ok(Answer::Waits(Some("the pod does not run".to_owned())));
+        return Ok(BackupProgress::Waits(Some(
+            "the pod does not run".to_owned(),
+        )));
     };
-    let wish = Wish {
+    let wish = BackupRequest {
         name: backup.name_any(),
         // Another object with the same name is another backup.
         id: backup.uid().unwrap_or_default(),
@@ -165,19 +180,22 @@ async fn ask(
             .clients
             .secret(namespace, &backup.spec.cluster),
     };
-    let answer = shared.agents.ask(&host_port(&ip, BACKUP_PORT), &wish).await;
-    Ok(answer.unwrap_or_else(|why| Answer::Waits(Some(why))))
+    let answer = shared
+        .agents
+        .request_backup(&host_port(&ip, BACKUP_PORT), &wish)
+        .await;
+    Ok(answer.unwrap_or_else(|why| BackupProgress::Waits(Some(why))))
 }
 
 /// Deletes the object when the brokers no longer keep its data.
 async fn expire(
-    context: &Context,
+    context: &ReconcileContext,
     backup: &RocketBackup,
     status: &RocketBackupStatus,
 ) -> Result<Action, Error> {
     let expired = status.expires_at.as_ref().is_some_and(|at| at.0 <= now().0);
     if !expired {
-        return Ok(next_look(status));
+        return Ok(requeue_action(status));
     }
     let (namespace, name) = (backup.namespace().unwrap_or_default(), backup.name_any());
     let api: Api<RocketBackup> = Api::namespaced(context.client.clone(), &namespace);
@@ -193,17 +211,17 @@ async fn expire(
     }
 }
 
-fn next_look(status: &RocketBackupStatus) -> Action {
+fn requeue_action(status: &RocketBackupStatus) -> Action {
     let Some(at) = &status.expires_at else {
         return Action::await_change();
     };
     let rest = at.0.as_second() - now().0.as_second();
     let rest = Duration::from_secs(u64::try_from(rest).unwrap_or(0) + 1);
-    Action::requeue(rest.min(A_DAY))
+    Action::requeue(rest.min(MAX_REQUEUE_INTERVAL))
 }
 
 async fn write_status(
-    context: &Context,
+    context: &ReconcileContext,
     backup: &RocketBackup,
     status: &RocketBackupStatus,
 ) -> Result<(), Error> {

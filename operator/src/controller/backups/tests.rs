@@ -4,20 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::*;
-use crate::fixtures::Fake;
+use crate::fixtures::FakeKube;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 /// Sidecars by address, with the wishes that each has got.
 #[derive(Default)]
-struct Memory {
-    asked: Mutex<BTreeMap<String, Vec<Wish>>>,
+struct FakeBackupAgents {
+    asked: Mutex<BTreeMap<String, Vec<BackupRequest>>>,
     /// Addresses whose backups are ready.
     done: Mutex<Vec<String>>,
 }
 
-impl Agents for Memory {
-    fn ask<'a>(&'a self, agent: &'a str, wish: &'a Wish) -> BoxFuture<'a, Result<Answer, String>> {
+impl BackupAgentClient for FakeBackupAgents {
+    fn request_backup<'a>(
+        &'a self,
+        agent: &'a str,
+        wish: &'a BackupRequest,
+    ) -> BoxFuture<'a, Result<BackupProgress, String>> {
         let mut asked = self.asked.lock().unwrap();
         asked
             .entry(agent.to_owned())
@@ -25,19 +29,19 @@ impl Agents for Memory {
             .push(wish.clone());
         let is_done = self.done.lock().unwrap().iter().any(|one| one == agent);
         Box::pin(future::ready(Ok(match is_done {
-            true => Answer::Done {
+            true => BackupProgress::Done {
                 time: 1_000,
                 bytes: 1 << 20,
             },
-            false => Answer::Waits(None),
+            false => BackupProgress::Waits(None),
         })))
     }
 }
 
 #[tokio::test]
 async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when_it_expires() {
-    let (fake, memory) = (Fake::default(), Arc::new(Memory::default()));
-    let shared = Arc::new(Shared {
+    let (fake, memory) = (FakeKube::default(), Arc::new(FakeBackupAgents::default()));
+    let shared = Arc::new(BackupContext {
         context: fake.context(),
         agents: memory.clone(),
     });
@@ -50,7 +54,7 @@ async fn a_backup_is_complete_when_each_master_has_saved_its_store_and_goes_when
     );
     let step = async || {
         let object = fake.get("rocketbackups", "before").unwrap();
-        let object: Guarded = serde_json::from_value(object).unwrap();
+        let object: GuardedBackup = serde_json::from_value(object).unwrap();
         reconcile(Arc::new(object), shared.clone()).await.unwrap();
         let object = fake.get("rocketbackups", "before");
         object.map_or(Value::Null, |object| object["status"].clone())

@@ -5,17 +5,17 @@ use super::*;
 #[tokio::test]
 async fn an_idle_cluster_is_neither_read_nor_written() {
     let (fake, context) = running(multi_master()).await;
-    context.known.begin();
+    context.snapshots.watch_started();
     // The first look remembers what it reads.
-    look(&fake, &context, "demo").await.unwrap();
-    let calls = |fake: &Fake| {
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    let calls = |fake: &FakeKube| {
         let state = fake.state();
         (state.reads, state.writes.len(), state.events.len())
     };
     let before = calls(&fake);
     for _ in 0..5 {
-        let next = look(&fake, &context, "demo").await.unwrap();
-        assert_eq!(next, Action::requeue(CALM));
+        let next = reconcile_once(&fake, &context, "demo").await.unwrap();
+        assert_eq!(next, Action::requeue(RESYNC_INTERVAL));
     }
     assert_eq!(calls(&fake), before);
 
@@ -24,17 +24,17 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     fake.edit("services", "demo-namesrv", |o| {
         o["spec"]["ports"][0]["port"] = json!(1)
     });
-    context.known.changed("shop", "demo");
-    look(&fake, &context, "demo").await.unwrap();
+    context.snapshots.invalidate("shop", "demo");
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let now = fake.get("services", "demo-namesrv").unwrap();
     assert_eq!(now["spec"], service["spec"]);
 
     // While it only waits for a server, it is not read either.
-    context.known.changed("shop", "demo");
-    look(&fake, &context, "demo").await.unwrap();
+    context.snapshots.invalidate("shop", "demo");
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let before = fake.state().reads;
     fake.state().silent.insert("demo-broker-0-0".to_owned());
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(fake.state().reads, before);
     assert_eq!(condition(&fake, "demo", "Ready").0, "False");
     // Nothing is changed from memory: a change of the spec leads to a new read.
@@ -42,7 +42,7 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
         "demo",
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
     );
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     assert!(fake.state().reads > before);
 }
 
@@ -52,16 +52,16 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     let clusters = std::env::var("CLUSTERS").ok();
     let clusters: u32 = clusters.map_or(10, |number| number.parse().unwrap());
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let context = fake.context();
     let names: Vec<String> = (0..clusters).map(|n| format!("idle{n}x")).collect();
     for name in &names {
         fake.user_applies(name, multi_master());
-        settle(&fake, &context, name).await;
+        converge(&fake, &context, name).await;
     }
-    context.known.begin();
+    context.snapshots.watch_started();
     for name in &names {
-        look(&fake, &context, name).await.unwrap();
+        reconcile_once(&fake, &context, name).await.unwrap();
     }
     let calls = || {
         let state = fake.state();
@@ -69,10 +69,10 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     };
     let (before, begun) = (calls(), tokio::time::Instant::now());
     while begun.elapsed() < Duration::from_secs(3_600) {
-        tokio::time::advance(known::OLDEST).await;
+        tokio::time::advance(snapshot_cache::MAX_AGE).await;
         for name in &names {
-            let next = look(&fake, &context, name).await.unwrap();
-            assert_eq!(next, Action::requeue(CALM), "{name}");
+            let next = reconcile_once(&fake, &context, name).await.unwrap();
+            assert_eq!(next, Action::requeue(RESYNC_INTERVAL), "{name}");
         }
     }
     let after = calls();
@@ -88,22 +88,22 @@ async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
 #[tokio::test]
 async fn what_changes_while_it_is_read_is_read_again() {
     let (fake, context) = running(multi_master()).await;
-    context.known.begin();
-    let changes = context.known.changes("shop", "demo");
-    look(&fake, &context, "demo").await.unwrap();
-    let seen = context.known.last("shop", "demo").unwrap();
-    context.known.changed("shop", "demo");
-    context.known.keep("shop", "demo", changes, &seen);
-    assert!(context.known.last("shop", "demo").is_none());
-    context.known.end();
-    look(&fake, &context, "demo").await.unwrap();
-    assert!(context.known.last("shop", "demo").is_none());
+    context.snapshots.watch_started();
+    let changes = context.snapshots.change_count("shop", "demo");
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    let seen = context.snapshots.get("shop", "demo").unwrap();
+    context.snapshots.invalidate("shop", "demo");
+    context.snapshots.insert("shop", "demo", changes, &seen);
+    assert!(context.snapshots.get("shop", "demo").is_none());
+    context.snapshots.watch_stopped();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
+    assert!(context.snapshots.get("shop", "demo").is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn clusters_that_cannot_be_reached_delay_no_other() {
     const UNREACHABLE: usize = 50;
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let context = Arc::into_inner(fake.context()).unwrap().with_concurrency(1);
     let context = Arc::new(context);
     let small = json!({"mode": "single-master"});
@@ -111,15 +111,17 @@ async fn clusters_that_cannot_be_reached_delay_no_other() {
     for name in names.iter().map(String::as_str).chain(["demo"]) {
         fake.user_applies(name, small.clone());
         for _ in 0..3 {
-            look(&fake, &context, name).await.unwrap();
+            reconcile_once(&fake, &context, name).await.unwrap();
             fake.tick();
         }
     }
     fake.state().unreachable = names.iter().cloned().collect();
     let begun = tokio::time::Instant::now();
-    let lost = names.iter().map(|name| look(&fake, &context, name));
+    let lost = names
+        .iter()
+        .map(|name| reconcile_once(&fake, &context, name));
     let healthy = async {
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         begun.elapsed()
     };
     let (lost, took) = future::join(future::join_all(lost), healthy).await;

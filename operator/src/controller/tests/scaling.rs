@@ -1,6 +1,8 @@
 //! Broker groups come and go.
 
-use operator_core::plan::scaling::{Inventory, Topic, Unread, UnreadByGroup};
+use operator_core::plan::scaling::{
+    BrokerBacklog, BrokerInventory, ConsumerGroupBacklog, TopicSummary,
+};
 
 use super::*;
 
@@ -8,50 +10,50 @@ fn with_groups(mode: &str, groups: i32) -> Value {
     json!({"mode": mode, "nameServer": {"replicas": 1}, "broker": {"groups": groups}})
 }
 
-fn has_topics(fake: &Fake, group: i32, topics: &[(&str, i32)]) {
+fn has_topics(fake: &FakeKube, group: i32, topics: &[(&str, i32)]) {
     let topic = |(name, write_queues): &(&str, i32)| {
-        let topic = Topic {
+        let topic = TopicSummary {
             write_queues: *write_queues,
             ordered: name.starts_with("keyed"),
         };
         ((*name).to_owned(), topic)
     };
-    let inventory = Inventory {
+    let inventory = BrokerInventory {
         topics: topics.iter().map(topic).collect(),
-        ..Inventory::default()
+        ..BrokerInventory::default()
     };
     let set = format!("demo-broker-{group}");
     fake.state().stores.tables.insert(set, inventory);
 }
 
-fn topics(fake: &Fake, group: i32) -> Vec<String> {
+fn topics(fake: &FakeKube, group: i32) -> Vec<String> {
     let state = fake.state();
     let tables = state.stores.tables.get(&format!("demo-broker-{group}"));
     let topics = tables.map(|tables| tables.topics.keys().cloned().collect());
     topics.unwrap_or_default()
 }
 
-fn unread(fake: &Fake, group: i32, consumers: &str, messages: i64, online: bool) {
-    let unread = Unread {
-        groups: vec![UnreadByGroup {
+fn unread(fake: &FakeKube, group: i32, consumers: &str, messages: i64, online: bool) {
+    let unread = BrokerBacklog {
+        groups: vec![ConsumerGroupBacklog {
             name: consumers.to_owned(),
             messages,
             online,
         }],
-        ..Unread::default()
+        ..BrokerBacklog::default()
     };
     let set = format!("demo-broker-{group}");
     fake.state().stores.unread.insert(set, unread);
 }
 
-async fn some_looks(fake: &Fake, context: &Arc<Context>) {
+async fn reconcile_repeatedly(fake: &FakeKube, context: &Arc<ReconcileContext>) {
     for _ in 0..10 {
-        look(fake, context, "demo").await.unwrap();
+        reconcile_once(fake, context, "demo").await.unwrap();
         fake.tick();
     }
 }
 
-fn permission(fake: &Fake, pod: &str) -> String {
+fn permission(fake: &FakeKube, pod: &str) -> String {
     fake.state().values[pod]["brokerPermission"].clone()
 }
 
@@ -62,7 +64,7 @@ async fn a_new_group_takes_messages_when_it_has_the_topics() {
         has_topics(&fake, 0, &[("a", 4), ("keyed", 4)]);
         has_topics(&fake, 1, &[("b", 4)]);
         fake.user_applies("demo", with_groups(mode, 3));
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(topics(&fake, 2), ["a", "b"], "{mode}");
         assert_eq!(permission(&fake, "demo-broker-2-0"), "6");
         let status = &fake.get("rocketclusters", "demo").unwrap()["status"];
@@ -72,7 +74,7 @@ async fn a_new_group_takes_messages_when_it_has_the_topics() {
         let mut spec = with_groups(mode, 3);
         spec["broker"]["rebalanceTopics"] = json!(["keyed"]);
         fake.user_applies("demo", spec);
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(topics(&fake, 2), ["a", "b", "keyed"]);
         assert_eq!(topics(&fake, 1), ["b", "keyed"]);
     }
@@ -89,7 +91,7 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
             set["spec"]["persistentVolumeClaimRetentionPolicy"].clone()
         };
         fake.user_applies("demo", with_groups(mode, 1));
-        some_looks(&fake, &context).await;
+        reconcile_repeatedly(&fake, &context).await;
         assert_eq!(topics(&fake, 0), ["only-here"]);
         assert_eq!(permission(&fake, "demo-broker-2-0"), "4");
         assert_eq!(permission(&fake, "demo-broker-1-0"), "6");
@@ -107,13 +109,13 @@ async fn a_group_goes_when_its_messages_are_read_and_its_topics_are_elsewhere() 
         );
         // The user changes their mind, and then again.
         fake.user_applies("demo", with_groups(mode, 3));
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(permission(&fake, "demo-broker-2-0"), "6");
         fake.user_applies("demo", with_groups(mode, 1));
-        some_looks(&fake, &context).await;
+        reconcile_repeatedly(&fake, &context).await;
         assert!(fake.get("statefulsets", "demo-broker-2").is_some());
         unread(&fake, 2, "billing", 0, true);
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(
             fake.names("statefulsets"),
             ["demo-broker-0", "demo-namesrv"]
@@ -139,12 +141,12 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
     let (fake, context) = running(with_groups("multi-master", 2)).await;
     unread(&fake, 1, "reports", 77, false);
     fake.user_applies("demo", with_groups("multi-master", 1));
-    some_looks(&fake, &context).await;
+    reconcile_repeatedly(&fake, &context).await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
     fake.edit("rocketclusters", "demo", |object| {
         object["status"]["scaleIn"]["progressed"] = json!("2020-01-01T00:00:00Z");
     });
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let (truth, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(
         (truth.as_str(), reason.as_str()),
@@ -160,7 +162,7 @@ async fn consumers_that_are_offline_are_named_until_the_user_gives_them_up() {
     spec["broker"]["scaleIn"] = json!({"ignoredConsumerGroups": ["reports"]});
     fake.state().stores.given_up.insert("reports".to_owned());
     fake.user_applies("demo", spec);
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("statefulsets", "demo-broker-1"), None);
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
     assert_eq!(fake.state().violations, [""; 0]);
@@ -180,11 +182,11 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     fake.state().no_pods.insert(last.to_owned(), quota);
     fake.remove("pods", "demo-broker-1-0");
     fake.user_applies("demo", spec(1, json!({})));
-    some_looks(&fake, &context).await;
+    reconcile_repeatedly(&fake, &context).await;
     fake.edit("rocketclusters", "demo", |object| {
         object["status"]["scaleIn"]["progressed"] = json!("2020-01-01T00:00:00Z");
     });
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     let (truth, _, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(truth, "True");
     assert!(
@@ -194,21 +196,21 @@ async fn a_group_without_its_master_is_a_trouble_until_the_user_gives_it_up() {
     );
     let given_up = json!({"lostBrokerGroups": ["broker-1"]});
     fake.user_applies("demo", spec(1, given_up));
-    some_looks(&fake, &context).await;
+    reconcile_repeatedly(&fake, &context).await;
     backdate_absence(&fake, last);
-    look(&fake, &context, "demo").await.unwrap();
+    reconcile_once(&fake, &context, "demo").await.unwrap();
     // For the user this is scaling, so the volumes stay.
     let set = fake.get("statefulsets", last).unwrap();
     let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
     assert_eq!(policy["whenDeleted"], "Retain");
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(fake.get("statefulsets", last), None);
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
 }
 
 /// Makes the recorded absence of a group's master a long one.
-fn backdate_absence(fake: &Fake, stateful_set: &str) {
+fn backdate_absence(fake: &FakeKube, stateful_set: &str) {
     fake.edit("statefulsets", stateful_set, |set| {
         let since = &mut set["metadata"]["annotations"]["rocketcluster.io/master-absent-since"];
         let (uid, _) = since.as_str().unwrap().split_once('/').unwrap();
@@ -227,7 +229,7 @@ async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
         let (fake, context) = running(spec(2)).await;
         unread(&fake, 1, "billing", 48, true);
         fake.user_applies("demo", spec(1));
-        some_looks(&fake, &context).await;
+        reconcile_repeatedly(&fake, &context).await;
         let last = "demo-broker-1";
         for pod in fake
             .names("pods")
@@ -236,13 +238,13 @@ async fn a_draining_group_survives_a_restart_despite_an_old_lost_entry() {
         {
             fake.remove("pods", pod);
         }
-        look(&fake, &context, "demo").await.unwrap();
+        reconcile_once(&fake, &context, "demo").await.unwrap();
         assert!(fake.get("statefulsets", last).is_some(), "{mode}");
         backdate_absence(&fake, last);
-        some_looks(&fake, &context).await;
+        reconcile_repeatedly(&fake, &context).await;
         assert!(fake.get("statefulsets", last).is_some(), "{mode}");
         unread(&fake, 1, "billing", 0, true);
-        settle(&fake, &context, "demo").await;
+        converge(&fake, &context, "demo").await;
         assert_eq!(fake.get("statefulsets", last), None);
     }
 }
@@ -254,7 +256,7 @@ async fn a_number_that_was_left_out_removes_no_group() {
         "demo",
         json!({"mode": "multi-master", "nameServer": {"replicas": 1}}),
     );
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let object = fake.get("rocketclusters", "demo").unwrap();
     assert_eq!(object["spec"]["broker"]["groups"], 3);
     assert_eq!(fake.names("statefulsets").len(), 4);

@@ -1,7 +1,9 @@
 //! Clusters with users and TLS.
 
 use k8s_openapi::api::core::v1::Secret;
-use operator_core::security::{AUTHORITY, CERTIFICATE, Data, PASSWORD, PRIVATE_KEY, USERNAME};
+use operator_core::security::{
+    CA_CERTIFICATE, CERTIFICATE, PASSWORD, PRIVATE_KEY, SecretData, USERNAME,
+};
 
 use super::*;
 use crate::controller::secrets::contents;
@@ -10,12 +12,12 @@ fn secure(tls: &Value) -> Value {
     json!({"mode": "2m-2s-async", "console": {}, "security": {"authentication": {}, "tls": tls}})
 }
 
-fn secret(fake: &Fake, name: &str) -> Data {
+fn secret(fake: &FakeKube, name: &str) -> SecretData {
     let found: Secret = serde_json::from_value(fake.get("secrets", name).unwrap()).unwrap();
     contents(&found)
 }
 
-fn secrets(fake: &Fake) -> BTreeMap<String, Data> {
+fn secrets(fake: &FakeKube) -> BTreeMap<String, SecretData> {
     let names = fake.names("secrets").into_iter();
     names
         .map(|name| (name.clone(), secret(fake, &name)))
@@ -42,7 +44,7 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
     assert_eq!(admin[USERNAME], "admin");
     assert_ne!(admin[PASSWORD], own[PASSWORD]);
     let tls = &made["demo-rocketmq-tls"];
-    assert_eq!(tls[AUTHORITY], made["demo-rocketmq-ca"][CERTIFICATE]);
+    assert_eq!(tls[CA_CERTIFICATE], made["demo-rocketmq-ca"][CERTIFICATE]);
     {
         let state = fake.state();
         let others = state
@@ -62,25 +64,25 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
 
     // Neither a lost status nor a new process changes them.
     fake.edit("rocketclusters", "demo", |o| {
-        o["status"] = operator_core::api::new_status();
+        o["status"] = operator_core::api::initial_status();
     });
-    settle(&fake, &fake.context(), "demo").await;
+    converge(&fake, &fake.context(), "demo").await;
     assert!(secrets(&fake) == made);
 
     // Running brokers know only this password.
     fake.remove("secrets", "demo-rocketmq-internal");
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert!(secrets(&fake) == made);
 }
 
 #[tokio::test]
 async fn a_user_that_was_there_before_is_the_first_one() {
-    let fake = Fake::default();
+    let fake = FakeKube::default();
     let before = json!({"metadata": {"name": "demo-rocketmq-admin", "namespace": "shop"}, "data": {"username": "Ym9zcw==", "password": "c2VjcmV0IQ=="}});
     fake.insert("secrets", before);
     fake.user_applies("demo", secure(&json!({})));
     let context = fake.context();
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let first = secret(&fake, "demo-rocketmq-internal")["initAuthenticationUser"].clone();
     assert_eq!(first, r#"{"password":"secret!","username":"boss"}"#);
 
@@ -88,7 +90,7 @@ async fn a_user_that_was_there_before_is_the_first_one() {
     fake.edit("secrets", "demo-rocketmq-admin", |o| {
         o["data"]["password"] = json!("c2VjcmV0Cg==");
     });
-    look(&fake, &context, "demo").await.unwrap_err();
+    reconcile_once(&fake, &context, "demo").await.unwrap_err();
     let (status, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!((&*status, &*reason), ("True", "SecretNotUsable"));
     assert!(
@@ -103,7 +105,7 @@ async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() 
     let mut spec = multi_master();
     spec["security"] = json!({"tls": {"secretName": "mine"}});
     fake.user_applies("demo", spec);
-    look(&fake, &context, "demo").await.unwrap_err();
+    reconcile_once(&fake, &context, "demo").await.unwrap_err();
     let (_, reason, message) = condition(&fake, "demo", "Degraded");
     assert_eq!(reason, "SecretNotUsable");
     assert!(
@@ -119,7 +121,7 @@ async fn a_certificate_that_is_not_there_stops_the_change_and_not_the_cluster() 
 async fn it_is_turned_on_in_a_running_cluster_one_pod_at_a_time() {
     let (fake, context) = running(json!({"mode": "2m-2s-async"})).await;
     fake.user_applies("demo", secure(&json!({"mode": "Enforcing"})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Ready").0, "True");
     let state = fake.state();
     assert_eq!((state.worst, state.violations.len()), (1, 0));
@@ -138,7 +140,7 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
     let mut spec = secure(&json!({}));
     spec["security"]["authentication"] = json!({"brokersPassword": 2});
     fake.user_applies("demo", spec);
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let after = secret(&fake, "demo-rocketmq-internal-2");
     assert_eq!(after[USERNAME], "rocketcluster-2");
     assert_ne!(after[PASSWORD], before[PASSWORD]);
@@ -172,14 +174,14 @@ async fn another_tls_secret_is_verified_before_any_pod_changes() {
     for (wrong_key, problem) in [
         (None, "it does not exist"),
         (Some(PRIVATE_KEY), "does not belong to the certificate"),
-        (Some(AUTHORITY), "ca.crt must sign it"),
+        (Some(CA_CERTIFICATE), "ca.crt must sign it"),
     ] {
         if let Some(key) = wrong_key {
             let mut secret = good.clone();
             secret["data"][key] = other["data"][key].clone();
             fake.insert("secrets", secret);
         }
-        look(&fake, &context, "demo").await.unwrap_err();
+        reconcile_once(&fake, &context, "demo").await.unwrap_err();
         let (_, reason, message) = condition(&fake, "demo", "Degraded");
         assert_eq!(reason, "SecretNotUsable");
         assert!(
@@ -191,7 +193,7 @@ async fn another_tls_secret_is_verified_before_any_pod_changes() {
         }
     }
     fake.insert("secrets", good);
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
 }
 
@@ -210,7 +212,9 @@ async fn every_pod_enforces_tls_while_the_secret_changes() {
                 .map(|pod| fake.get("pods", &pod).unwrap()["spec"].take())
         };
         for _ in 0..MAX_RECONCILES {
-            if look(&fake, &context, "demo").await.unwrap() == Action::requeue(CALM) {
+            if reconcile_once(&fake, &context, "demo").await.unwrap()
+                == Action::requeue(RESYNC_INTERVAL)
+            {
                 break;
             }
             fake.tick();
@@ -243,7 +247,7 @@ async fn users_without_tls_cause_one_warning_until_tls_is_added() {
     assert_eq!(condition(&fake, "demo", "SecurityWarning").0, "True");
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
     fake.user_applies("demo", secure(&json!({})));
-    settle(&fake, &context, "demo").await;
+    converge(&fake, &context, "demo").await;
     let status = fake.get("rocketclusters", "demo").unwrap()["status"].to_string();
     assert!(!status.contains("SecurityWarning"), "{status}");
 }

@@ -6,11 +6,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use operator_core::plan::scaling::{Inventory, Topic};
+use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
 
 use super::*;
-use crate::fixtures::State;
-use crate::fixtures::chaos::Chaos;
+use crate::fixtures::FakeKubeState;
+use crate::fixtures::chaos::ChaosState;
 
 /// Runs without `RUNS`, as many as take a few seconds without optimisation. CI makes thousands.
 const RUNS: u64 = 25;
@@ -21,9 +21,9 @@ const DISTURBED: usize = 20;
 const LARGE: i32 = 8;
 
 /// A spec and the cluster that runs with it.
-struct Known {
+struct ReferenceCluster {
     spec: Value,
-    state: State,
+    state: FakeKubeState,
     end: BTreeMap<String, Value>,
 }
 
@@ -62,23 +62,23 @@ fn families() -> [Vec<Value>; 4] {
     ]
 }
 
-async fn known(spec: Value) -> Known {
-    let fake = Fake::default();
+async fn reference_cluster(spec: Value) -> ReferenceCluster {
+    let fake = FakeKube::default();
     fake.user_applies("demo", spec.clone());
     if spec["broker"]["groups"] == LARGE {
         fake.state().stores.tables = topics();
     }
-    settle(&fake, &fake.context(), "demo").await;
-    let end = fake.essence();
+    converge(&fake, &fake.context(), "demo").await;
+    let end = fake.normalized_objects();
     let state = fake.state().clone();
-    Known { spec, state, end }
+    ReferenceCluster { spec, state, end }
 }
 
 /// One topic that all groups have, and one that only two neighbours have.
-fn topics() -> BTreeMap<String, Inventory> {
-    let topic = || Topic::new(4, false, &BTreeMap::new());
+fn topics() -> BTreeMap<String, BrokerInventory> {
+    let topic = || TopicSummary::new(4, false, &BTreeMap::new());
     let tables = (0..LARGE).map(|group| {
-        let mut own = Inventory::default();
+        let mut own = BrokerInventory::default();
         own.topics.insert("everywhere".to_owned(), topic());
         if group < 2 {
             own.topics.insert("in-two".to_owned(), topic());
@@ -88,10 +88,10 @@ fn topics() -> BTreeMap<String, Inventory> {
     tables.collect()
 }
 
-async fn one_run(family: &[Known], dice: &mut Dice) -> Result<(), String> {
+async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), String> {
     let mut last = dice.below(family.len());
-    let fake = Fake::from(family[last].state.clone());
-    fake.state().chaos = Some(Chaos {
+    let fake = FakeKube::from(family[last].state.clone());
+    fake.state().chaos = Some(ChaosState {
         dice: dice.clone(),
         dead: false,
     });
@@ -108,7 +108,7 @@ async fn one_run(family: &[Known], dice: &mut Dice) -> Result<(), String> {
             }
         }
         let object = fake.seen_by_watch("demo", &mut seen);
-        let object: Guarded = serde_json::from_value(object).map_err(|e| e.to_string())?;
+        let object: GuardedCluster = serde_json::from_value(object).map_err(|e| e.to_string())?;
         // An error has its effect in the next reconcile.
         let _ = reconcile(Arc::new(object), context.clone()).await;
         if let Some(chaos) = fake.state().chaos.as_mut().filter(|chaos| chaos.dead) {
@@ -118,10 +118,10 @@ async fn one_run(family: &[Known], dice: &mut Dice) -> Result<(), String> {
         fake.tick();
     }
     fake.state().chaos = None;
-    settle(&fake, &fake.context(), "demo").await;
+    converge(&fake, &fake.context(), "demo").await;
     withdraw_refused(&fake)?;
-    settle(&fake, &fake.context(), "demo").await;
-    let (got, end) = (fake.essence(), &family[last].end);
+    converge(&fake, &fake.context(), "demo").await;
+    let (got, end) = (fake.normalized_objects(), &family[last].end);
     for (name, object) in end {
         if got.get(name) != Some(object) {
             return Err(format!("{name} is {:#?}, not {object:#}", got.get(name)));
@@ -138,7 +138,7 @@ async fn one_run(family: &[Known], dice: &mut Dice) -> Result<(), String> {
 }
 
 /// The user withdraws requests for empty volumes. Only those of name servers, masters and leaders may be left.
-fn withdraw_refused(fake: &Fake) -> Result<(), String> {
+fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
     for pod in fake.names("pods") {
         let mut asked = Value::Null;
         fake.edit("pods", &pod, |pod| {
@@ -171,12 +171,12 @@ fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
             .build();
         runtime.unwrap()
     };
-    let all: Vec<Vec<Known>> = runtime().block_on(async {
+    let all: Vec<Vec<ReferenceCluster>> = runtime().block_on(async {
         let mut all = Vec::new();
         for specs in families() {
             let mut family = Vec::new();
             for spec in specs {
-                family.push(known(spec).await);
+                family.push(reference_cluster(spec).await);
             }
             all.push(family);
         }
@@ -190,7 +190,7 @@ fn any_run_ends_as_asked_whatever_disturbs_the_operator() {
             if !seeds.contains(&seed) {
                 return;
             }
-            let mut dice = Dice::new(seed);
+            let mut dice = Rng::new(seed);
             let family = &all[dice.below(all.len())];
             let run = std::panic::AssertUnwindSafe(|| runtime.block_on(one_run(family, &mut dice)));
             match std::panic::catch_unwind(run) {

@@ -3,25 +3,25 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
-use admin::{Admin, Error, TOPICS_OF_A_GROUP};
+use admin::{AdminClient, AdminError, GROUP_TOPIC_PREFIXES};
 use futures::future::BoxFuture;
-use operator_core::topics::{Change, Failure, Kind, Table};
+use operator_core::topics::{ChangeFailure, MetadataChange, MetadataKind, MetadataTable};
 use protocol::body::DataVersion;
 use protocol::response_code;
 use remoting::client::{ClientConfig, RemotingClient};
 
 /// Requests to brokers and name servers; tests replace this trait. Errors are sentences.
-pub trait Brokers: Send + Sync + 'static {
+pub trait MetadataAdmin: Send + Sync + 'static {
     /// The same with another client, for brokers that want a user or TLS.
-    fn through(&self, client: &RemotingClient) -> Arc<dyn Brokers>;
+    fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin>;
 
     /// What the broker has under these names.
     fn table<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         names: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<Table, String>>;
+    ) -> BoxFuture<'a, Result<MetadataTable, String>>;
 
     /// The number of the topic's queues up to the last one that has messages.
     fn queues_in_use<'a>(
@@ -33,78 +33,78 @@ pub trait Brokers: Send + Sync + 'static {
     fn change<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
-        change: &'a Change,
-    ) -> BoxFuture<'a, Result<(), Failure>>;
+        kind: MetadataKind,
+        change: &'a MetadataChange,
+    ) -> BoxFuture<'a, Result<(), ChangeFailure>>;
 
     /// Deletes it with everything that belongs to it.
     fn delete<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>>;
 
     /// Deletes the routes of what was deleted in all brokers of a cluster. `name_servers` is a list such as
     /// `host:port;host2:port`.
-    fn forget<'a>(
+    fn delete_routes<'a>(
         &'a self,
         name_servers: &'a str,
         cluster: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>>;
 }
 
 /// The tables of at most this many brokers are remembered.
-const MAX_KNOWN: usize = 10_000;
+const MAX_CACHE_ENTRIES: usize = 10_000;
 
 /// The implementation over RocketMQ's protocol.
-pub struct Wire {
-    admin: Admin,
+pub struct RemotingMetadataAdmin {
+    admin: AdminClient,
     /// The last answer of each broker. A broker can say in a few bytes that its table has not changed.
-    known: Arc<Mutex<HashMap<(String, Kind), Known>>>,
+    known: Arc<Mutex<HashMap<(String, MetadataKind), CachedMetadata>>>,
 }
 
-struct Known {
+struct CachedMetadata {
     version: DataVersion,
     names: BTreeSet<String>,
-    table: Table,
+    table: MetadataTable,
 }
 
-impl Default for Wire {
+impl Default for RemotingMetadataAdmin {
     fn default() -> Self {
         Self {
-            admin: Admin::new(RemotingClient::new(ClientConfig::default()), ""),
+            admin: AdminClient::new(RemotingClient::new(ClientConfig::default()), ""),
             known: Arc::default(),
         }
     }
 }
 
-fn table_of(kind: Kind) -> admin::Table {
+fn table_of(kind: MetadataKind) -> admin::MetadataKind {
     match kind {
-        Kind::Topic => admin::Table::Topics,
-        Kind::ConsumerGroup => admin::Table::ConsumerGroups,
-        Kind::User => admin::Table::Users,
+        MetadataKind::Topic => admin::MetadataKind::Topics,
+        MetadataKind::ConsumerGroup => admin::MetadataKind::ConsumerGroups,
+        MetadataKind::User => admin::MetadataKind::Users,
     }
 }
 
-impl Wire {
-    fn known(
+impl RemotingMetadataAdmin {
+    fn cached(
         &self,
-        key: &(String, Kind),
+        key: &(String, MetadataKind),
         names: &BTreeSet<String>,
-    ) -> Option<(DataVersion, Table)> {
+    ) -> Option<(DataVersion, MetadataTable)> {
         let known = self.known.lock().ok()?;
         let last = known.get(key).filter(|last| last.names == *names)?;
         Some((last.version, last.table.clone()))
     }
 }
 
-impl Brokers for Wire {
-    fn through(&self, client: &RemotingClient) -> Arc<dyn Brokers> {
+impl MetadataAdmin for RemotingMetadataAdmin {
+    fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin> {
         Arc::new(Self {
-            admin: Admin::new(client.clone(), ""),
+            admin: AdminClient::new(client.clone(), ""),
             known: Arc::clone(&self.known),
         })
     }
@@ -112,12 +112,12 @@ impl Brokers for Wire {
     fn table<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         names: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<Table, String>> {
+    ) -> BoxFuture<'a, Result<MetadataTable, String>> {
         Box::pin(async move {
             let key = (broker.to_owned(), kind);
-            let last = self.known(&key, names);
+            let last = self.cached(&key, names);
             let version = last.as_ref().map(|(version, _)| *version);
             let answer = self
                 .admin
@@ -127,18 +127,18 @@ impl Brokers for Wire {
             let Some((version, table)) = answer else {
                 return Ok(last.map(|(_, table)| table).unwrap_or_default());
             };
-            if kind == Kind::User {
+            if kind == MetadataKind::User {
                 // Passwords are not kept, and this table has no version.
                 return Ok(table);
             }
             if let Ok(mut known) = self.known.lock() {
-                if known.len() >= MAX_KNOWN {
+                if known.len() >= MAX_CACHE_ENTRIES {
                     known.clear();
                 }
                 let (names, table) = (names.clone(), table.clone());
                 known.insert(
                     key,
-                    Known {
+                    CachedMetadata {
                         version,
                         names,
                         table,
@@ -169,9 +169,9 @@ impl Brokers for Wire {
     fn change<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
-        change: &'a Change,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+        kind: MetadataKind,
+        change: &'a MetadataChange,
+    ) -> BoxFuture<'a, Result<(), ChangeFailure>> {
         Box::pin(async move {
             let (name, before) = (&change.name, change.before.as_ref());
             let done = self
@@ -179,16 +179,16 @@ impl Brokers for Wire {
                 .set_settings(broker, table_of(kind), name, before, &change.after)
                 .await;
             done.map_err(|error| match error {
-                Error::Refused { code, remark, .. } => Failure {
+                AdminError::Refused { code, remark, .. } => ChangeFailure {
                     refused: match code {
                         response_code::INVALID_PARAMETER | response_code::SYSTEM_ERROR => true,
                         // So brokers answer to users and permissions that cannot be.
-                        response_code::NO_PERMISSION => kind == Kind::User,
+                        response_code::NO_PERMISSION => kind == MetadataKind::User,
                         _ => false,
                     },
                     why: remark,
                 },
-                other => Failure {
+                other => ChangeFailure {
                     refused: false,
                     why: other.to_string(),
                 },
@@ -199,7 +199,7 @@ impl Brokers for Wire {
     fn delete<'a>(
         &'a self,
         broker: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
@@ -208,19 +208,21 @@ impl Brokers for Wire {
         })
     }
 
-    fn forget<'a>(
+    fn delete_routes<'a>(
         &'a self,
         name_servers: &'a str,
         cluster: &'a str,
-        kind: Kind,
+        kind: MetadataKind,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let admin = Admin::new(self.admin.client().clone(), name_servers);
+            let admin = AdminClient::new(self.admin.client().clone(), name_servers);
             let topics = match kind {
-                Kind::Topic => vec![name.to_owned()],
-                Kind::ConsumerGroup => TOPICS_OF_A_GROUP.map(|of| format!("{of}{name}")).to_vec(),
-                Kind::User => Vec::new(),
+                MetadataKind::Topic => vec![name.to_owned()],
+                MetadataKind::ConsumerGroup => GROUP_TOPIC_PREFIXES
+                    .map(|of| format!("{of}{name}"))
+                    .to_vec(),
+                MetadataKind::User => Vec::new(),
             };
             for topic in topics {
                 let deleted = admin.delete_topic_in_name_servers(&topic, Some(cluster));

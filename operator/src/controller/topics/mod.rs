@@ -23,57 +23,61 @@ use kube::runtime::reflector::ObjectRef;
 use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::{
-    DeclaredStatus, RocketCluster, RocketClusterStatus, RocketConsumerGroup, RocketTopic,
-    RocketUser, Role,
+    MetadataResourceStatus, ReplicaRole, RocketCluster, RocketClusterStatus, RocketConsumerGroup,
+    RocketTopic, RocketUser,
 };
 use operator_core::build::{LABEL_CLUSTER, names};
 use operator_core::status::STALLED;
 use operator_core::topics::{
-    self, BrokerGroup, Change, Declaration, Declared, Deletion, Failure, Failures, Held, Kind,
+    self, BlockedReason, BrokerGroupMetadata, ChangeFailure, ChangeFailures, DesiredMetadata,
+    MetadataChange, MetadataDeletion, MetadataKind, MetadataResource,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-pub use self::brokers::{Brokers, Wire};
-pub(crate) use self::users::Passwords;
+pub use self::brokers::{MetadataAdmin, RemotingMetadataAdmin};
+pub(crate) use self::users::UserSecretCache;
 use super::status::{now, patch};
-use super::{BUSY, CALM, DEBOUNCE, Guarded, STUCK, api, in_each, of_all, reference, retry};
-use crate::context::{Context, FIELD_MANAGER};
-use crate::error::{During, Error};
+use super::{
+    DEBOUNCE, GuardedCluster, REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL, api,
+    new_controller, reference, retry, run_per_namespace,
+};
+use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::error::{Error, KubeResultExt};
 
 /// Time until the next reconcile of a cluster without topics and groups. A new object causes one at once.
-const NOTHING_THERE: Duration = Duration::from_secs(1_800);
+const EMPTY_RESYNC_INTERVAL: Duration = Duration::from_secs(1_800);
 /// The same for a cluster whose only user is the first one. Its password may change in its Secret.
-const ONLY_FIRST_USER: Duration = Duration::from_secs(300);
+const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Limit of deleted clusters whose remaining objects get their status at the same time.
-const MISSING_AT_A_TIME: usize = 8;
+const MISSING_CLUSTER_CONCURRENCY: usize = 8;
 
 /// State that all reconciles of this controller share.
-pub struct Shared {
-    pub context: Arc<Context>,
-    pub brokers: Arc<dyn Brokers>,
+pub struct MetadataContext {
+    pub context: Arc<ReconcileContext>,
+    pub brokers: Arc<dyn MetadataAdmin>,
 }
 
 /// Reconciles the topics and consumer groups of these namespaces (all, if there are none in the list) until `shutdown`.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<MetadataContext>,
     namespaces: &[String],
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
     let without_topics = &shared.context.without_topics;
-    without_topics.begin();
-    in_each(namespaces, |scope| {
+    without_topics.watch_started();
+    run_per_namespace(namespaces, |scope| {
         controller(shared.clone(), scope, concurrency, shutdown.clone())
     })
     .await;
-    without_topics.end();
+    without_topics.watch_stopped();
 }
 
 async fn controller(
-    shared: Arc<Shared>,
+    shared: Arc<MetadataContext>,
     namespace: Option<&str>,
     concurrency: u16,
     shutdown: CancellationToken,
@@ -83,7 +87,7 @@ async fn controller(
     let config = Config::default()
         .concurrency(concurrency)
         .debounce(DEBOUNCE);
-    of_all::<Guarded>(&context, namespace)
+    new_controller::<GuardedCluster>(&context, namespace)
         .with_config(config)
         .watches(
             api::<DeserializeGuard<RocketTopic>>(&context, namespace),
@@ -106,14 +110,14 @@ async fn controller(
             error_policy,
             shared.clone(),
         )
-        .for_each_concurrent(MISSING_AT_A_TIME, |result| {
+        .for_each_concurrent(MISSING_CLUSTER_CONCURRENCY, |result| {
             let shared = shared.clone();
             async move {
                 use kube::runtime::controller::Error;
                 match result {
                     Err(Error::ObjectNotFound(cluster)) => {
                         let namespace = cluster.namespace.clone().unwrap_or_default();
-                        let told = without_cluster(&shared, &namespace, &cluster.name).await;
+                        let told = report_missing_cluster(&shared, &namespace, &cluster.name).await;
                         if let Err(error) = told {
                             tracing::warn!(namespace, cluster = cluster.name, %error, "status of topics not written");
                         }
@@ -129,22 +133,26 @@ async fn controller(
 
 /// Finds the cluster to which a changed object belongs.
 fn cluster_of<K>(
-    context: &Arc<Context>,
-) -> impl Fn(DeserializeGuard<K>) -> Option<ObjectRef<Guarded>> + Send + Sync + 'static
+    context: &Arc<ReconcileContext>,
+) -> impl Fn(DeserializeGuard<K>) -> Option<ObjectRef<GuardedCluster>> + Send + Sync + 'static
 where
-    K: Declared + Resource<DynamicType = ()>,
+    K: MetadataResource + Resource<DynamicType = ()>,
 {
     let context = context.clone();
     move |object| {
         let (cluster, namespace) = (object.0.as_ref().ok()?.cluster(), object.namespace()?);
-        context.without_topics.changed(&namespace, cluster);
+        context.without_topics.invalidate(&namespace, cluster);
         Some(ObjectRef::new(cluster).within(&namespace))
     }
 }
 
 /// After a failure, the next reconcile of this object waits longer each time.
-fn error_policy(object: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Action {
-    let counted = failures_of(&object.name_any());
+fn error_policy(
+    object: Arc<GuardedCluster>,
+    error: &Error,
+    shared: Arc<MetadataContext>,
+) -> Action {
+    let counted = backoff_key(&object.name_any());
     retry(
         &shared.context,
         &*object,
@@ -155,65 +163,75 @@ fn error_policy(object: Arc<Guarded>, error: &Error, shared: Arc<Shared>) -> Act
 }
 
 /// The name under which failures are counted. A slash is in no name of an object.
-fn failures_of(cluster: &str) -> String {
+fn backoff_key(cluster: &str) -> String {
     format!("{cluster}/topics")
 }
 
 /// Reconciles all topics and consumer groups of one RocketCluster.
-pub async fn reconcile(object: Arc<Guarded>, shared: Arc<Shared>) -> Result<Action, Error> {
+pub async fn reconcile(
+    object: Arc<GuardedCluster>,
+    shared: Arc<MetadataContext>,
+) -> Result<Action, Error> {
     // The operator reports an unreadable cluster in that cluster's own status.
     let Ok(cluster) = &object.0 else {
-        return Ok(Action::requeue(CALM));
+        return Ok(Action::requeue(RESYNC_INTERVAL));
     };
-    let next = look(cluster, &shared).await?;
+    let next = reconcile_metadata(cluster, &shared).await?;
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    shared.context.recovered(&namespace, &failures_of(&name));
+    shared
+        .context
+        .reset_backoff(&namespace, &backoff_key(&name));
     Ok(Action::requeue(next))
 }
 
-async fn look(cluster: &RocketCluster, shared: &Shared) -> Result<Duration, Error> {
+async fn reconcile_metadata(
+    cluster: &RocketCluster,
+    shared: &MetadataContext,
+) -> Result<Duration, Error> {
     // Objects whose cluster is gone get their status when the next reconcile does not find it.
     if cluster.metadata.deletion_timestamp.is_some() {
-        return Ok(CALM);
+        return Ok(RESYNC_INTERVAL);
     }
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     let context = &shared.context;
     let security = cluster.spec.security.as_ref();
     let has_users = security.is_some_and(|security| security.authentication.is_some());
-    if !has_users && context.without_topics.last(&namespace, &name).is_some() {
-        return Ok(NOTHING_THERE);
+    if !has_users && context.without_topics.get(&namespace, &name).is_some() {
+        return Ok(EMPTY_RESYNC_INTERVAL);
     }
-    let changes = context.without_topics.changes(&namespace, &name);
+    let changes = context.without_topics.change_count(&namespace, &name);
     let (topics, groups, mut users, mut notes) = future::try_join4(
-        objects::<RocketTopic>(context, &namespace, &name),
-        objects::<RocketConsumerGroup>(context, &namespace, &name),
-        objects::<RocketUser>(context, &namespace, &name),
-        Notes::read(context, cluster),
+        list_resources::<RocketTopic>(context, &namespace, &name),
+        list_resources::<RocketConsumerGroup>(context, &namespace, &name),
+        list_resources::<RocketUser>(context, &namespace, &name),
+        DeletionList::read(context, cluster),
     )
     .await?;
     let is_empty = [&topics, &groups, &users].iter().all(|all| all.is_empty()) && notes.is_empty();
-    let held = held(cluster);
+    let held = blocked_reason(cluster);
     // The next change of the cluster's status causes another reconcile.
     if is_empty && (!has_users || held.is_some()) {
-        context.without_topics.keep(&namespace, &name, changes, &());
-        return Ok(NOTHING_THERE);
+        context
+            .without_topics
+            .insert(&namespace, &name, changes, &());
+        return Ok(EMPTY_RESYNC_INTERVAL);
     }
     if let Some(held) = held {
-        hold::<RocketTopic>(context, &namespace, &topics, &held).await?;
-        hold::<RocketConsumerGroup>(context, &namespace, &groups, &held).await?;
-        hold::<RocketUser>(context, &namespace, &users, &held).await?;
-        return Ok(STUCK);
+        report_blocked::<RocketTopic>(context, &namespace, &topics, &held).await?;
+        report_blocked::<RocketConsumerGroup>(context, &namespace, &groups, &held).await?;
+        report_blocked::<RocketUser>(context, &namespace, &users, &held).await?;
+        return Ok(STALLED_REQUEUE_INTERVAL);
     }
-    let client = context.clients.of(&namespace, &name);
+    let client = context.clients.client(&namespace, &name);
     let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
     // The other controller reads the Secrets. After a start of the operator it may not have done so yet.
     if client.is_none() && needs_client {
-        return Ok(BUSY);
+        return Ok(REQUEUE_INTERVAL);
     }
-    let shared = &Shared {
+    let shared = &MetadataContext {
         context: Arc::clone(context),
         brokers: match client {
-            Some(client) => shared.brokers.through(&client),
+            Some(client) => shared.brokers.with_client(&client),
             None => Arc::clone(&shared.brokers),
         },
     };
@@ -221,39 +239,39 @@ async fn look(cluster: &RocketCluster, shared: &Shared) -> Result<Duration, Erro
     // Users come first: whoever waits for a topic may use it at once.
     if has_users {
         users::add_passwords(shared, cluster, &mut users).await?;
-        settled &= carry_out::<RocketUser>(shared, cluster, &users, &mut notes).await?;
+        settled &= reconcile_kind::<RocketUser>(shared, cluster, &users, &mut notes).await?;
     } else {
-        let held = Held {
+        let held = BlockedReason {
             reason: NO_USERS,
             message: format!(
                 "the RocketCluster {name} has no users: it needs spec.security.authentication"
             ),
         };
-        hold::<RocketUser>(context, &namespace, &users, &held).await?;
+        report_blocked::<RocketUser>(context, &namespace, &users, &held).await?;
     }
-    settled &= carry_out::<RocketTopic>(shared, cluster, &topics, &mut notes).await?
-        & carry_out::<RocketConsumerGroup>(shared, cluster, &groups, &mut notes).await?;
+    settled &= reconcile_kind::<RocketTopic>(shared, cluster, &topics, &mut notes).await?
+        & reconcile_kind::<RocketConsumerGroup>(shared, cluster, &groups, &mut notes).await?;
     Ok(match settled {
-        true if is_empty => ONLY_FIRST_USER,
-        true => CALM,
-        false => STUCK,
+        true if is_empty => INITIAL_USER_RESYNC_INTERVAL,
+        true => RESYNC_INTERVAL,
+        false => STALLED_REQUEUE_INTERVAL,
     })
 }
 
 /// Writes to the status of all objects that nothing can be done. While a cluster is paused or hibernated, a status that is
 /// up to date stays.
-async fn hold<K: Kubernetes>(
-    context: &Context,
+async fn report_blocked<K: KubeMetadataResource>(
+    context: &ReconcileContext,
     namespace: &str,
-    objects: &Objects,
-    held: &Held,
+    objects: &ListedResources,
+    held: &BlockedReason,
 ) -> Result<(), Error> {
     for declaration in &objects.declared {
         let status = declaration.status.as_ref();
         let is_current =
             status.map(|status| status.observed_generation) == Some(declaration.generation);
         if !is_current || [NOT_READY, NO_USERS].contains(&held.reason) {
-            let status = topics::held(declaration, held, &now());
+            let status = topics::blocked_status(declaration, held, &now());
             write_status::<K>(context, namespace, declaration, &status).await?;
         }
     }
@@ -262,31 +280,35 @@ async fn hold<K: Kubernetes>(
 
 /// Objects of one kind that belong to a RocketCluster.
 #[derive(Default)]
-struct Objects {
-    declared: Vec<Declaration>,
+struct ListedResources {
+    declared: Vec<DesiredMetadata>,
     /// What belongs to the cluster itself and has no object: its first user.
-    of_cluster: Vec<Declaration>,
+    of_cluster: Vec<DesiredMetadata>,
     /// Whether an object in the namespace cannot be read. It may belong to this cluster, so nothing may be deleted.
     some_unreadable: bool,
     /// The uids of all objects in the namespace that are not being deleted, of any cluster.
     live_uids: BTreeSet<String>,
 }
 
-impl Objects {
+impl ListedResources {
     fn is_empty(&self) -> bool {
         self.declared.is_empty() && !self.some_unreadable
     }
 }
 
 /// The list comes from the API server and not from a cache: what an old list does not have would be deleted.
-async fn objects<K>(context: &Context, namespace: &str, cluster: &str) -> Result<Objects, Error>
+async fn list_resources<K>(
+    context: &ReconcileContext,
+    namespace: &str,
+    cluster: &str,
+) -> Result<ListedResources, Error>
 where
-    K: Kubernetes,
+    K: KubeMetadataResource,
 {
     let api: Api<DeserializeGuard<K>> = Api::namespaced(context.client.clone(), namespace);
     let found = api.list(&ListParams::default()).await;
     let found = found.during(|| format!("list {}", K::plural(&())))?;
-    let mut objects = Objects::default();
+    let mut objects = ListedResources::default();
     for object in found.items {
         if object.meta().deletion_timestamp.is_none() {
             objects.live_uids.extend(object.uid());
@@ -309,8 +331,8 @@ where
     Ok(objects)
 }
 
-trait Kubernetes:
-    Declared
+trait KubeMetadataResource:
+    MetadataResource
     + Resource<DynamicType = (), Scope = NamespaceResourceScope>
     + Clone
     + Debug
@@ -321,9 +343,9 @@ trait Kubernetes:
     + 'static
 {
 }
-impl Kubernetes for RocketTopic {}
-impl Kubernetes for RocketConsumerGroup {}
-impl Kubernetes for RocketUser {}
+impl KubeMetadataResource for RocketTopic {}
+impl KubeMetadataResource for RocketConsumerGroup {}
+impl KubeMetadataResource for RocketUser {}
 
 /// Reason of a condition: the cluster has no broker yet.
 const NOT_READY: &str = "ClusterNotReady";
@@ -331,7 +353,7 @@ const NOT_READY: &str = "ClusterNotReady";
 const NO_USERS: &str = "NoAuthentication";
 
 /// Why nothing can be done for a cluster.
-fn held(cluster: &RocketCluster) -> Option<Held> {
+fn blocked_reason(cluster: &RocketCluster) -> Option<BlockedReason> {
     let name = cluster.name_any();
     let (reason, why) = if cluster.spec.paused {
         ("Paused", "is paused: the operator changes nothing")
@@ -346,7 +368,7 @@ fn held(cluster: &RocketCluster) -> Option<Held> {
     } else {
         return None;
     };
-    Some(Held {
+    Some(BlockedReason {
         reason,
         message: format!("the RocketCluster {name} {why}"),
     })
@@ -359,7 +381,7 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
         let master = masters
             .entry(broker.name.as_str())
             .or_insert_with(|| Err(format!("{} has no master that is ready", broker.name)));
-        let leads = broker.role == Some(Role::Master) && broker.ready;
+        let leads = broker.role == Some(ReplicaRole::Master) && broker.ready;
         if let Some(address) = broker.address.as_deref().filter(|_| leads) {
             *master = Ok(address);
         }
@@ -368,17 +390,17 @@ fn masters(status: &RocketClusterStatus) -> BTreeMap<&str, Result<&str, String>>
 }
 
 /// Reads, plans, changes and reports for one kind. Returns whether nothing is left to do.
-async fn carry_out<K: Kubernetes>(
-    shared: &Shared,
+async fn reconcile_kind<K: KubeMetadataResource>(
+    shared: &MetadataContext,
     cluster: &RocketCluster,
-    objects: &Objects,
-    notes: &mut Notes,
+    objects: &ListedResources,
+    notes: &mut DeletionList,
 ) -> Result<bool, Error> {
     let (context, kind) = (&shared.context, K::KIND);
     let namespace = cluster.namespace().unwrap_or_default();
-    let all: Vec<Declaration> = [&objects.declared[..], &objects.of_cluster].concat();
+    let all: Vec<DesiredMetadata> = [&objects.declared[..], &objects.of_cluster].concat();
     let declared = &all;
-    let noted = notes.of(kind).clone();
+    let noted = notes.names_mut(kind).clone();
     if declared.is_empty() && noted.is_empty() {
         return Ok(true);
     }
@@ -389,12 +411,12 @@ async fn carry_out<K: Kubernetes>(
     let read = masters
         .iter()
         .map(|(name, master)| read(shared, kind, name, master, declared, &names));
-    let mut brokers: Vec<BrokerGroup> = future::join_all(read).await;
+    let mut brokers: Vec<BrokerGroupMetadata> = future::join_all(read).await;
     let leaving = status.scale_in.as_ref().map(|row| &row.group);
     for broker in &mut brokers {
         broker.leaves = leaving == Some(&broker.name);
     }
-    topics::keep_keys(&mut brokers, &cluster.spec.broker.rebalance_topics);
+    topics::pin_ordered_topics(&mut brokers, &cluster.spec.broker.rebalance_topics);
 
     let plan = topics::plan(kind, declared, &brokers, &noted);
     // An object that cannot be read may be the one that is missed.
@@ -406,11 +428,17 @@ async fn carry_out<K: Kubernetes>(
     notes.set(kind, plan.notes.clone());
     notes.write(context, cluster).await?;
 
-    let mut failures = Failures::new();
+    let mut failures = ChangeFailures::new();
     let by_broker = masters.iter().filter_map(|(name, master)| {
         let (name, master) = (*name, *master.as_ref().ok()?);
         let own = plan.changes.iter().filter(move |c| c.broker == name);
-        Some(changes(shared, kind, &namespace, master, own.collect()))
+        Some(apply_changes(
+            shared,
+            kind,
+            &namespace,
+            master,
+            own.collect(),
+        ))
     });
     for failed in future::join_all(by_broker).await {
         failures.extend(failed);
@@ -440,13 +468,13 @@ async fn carry_out<K: Kubernetes>(
 }
 
 async fn read(
-    shared: &Shared,
-    kind: Kind,
+    shared: &MetadataContext,
+    kind: MetadataKind,
     name: &str,
     master: &Result<&str, String>,
-    declared: &[Declaration],
+    declared: &[DesiredMetadata],
     names: &BTreeSet<String>,
-) -> BrokerGroup {
+) -> BrokerGroupMetadata {
     let table = match master {
         Ok(address) => shared
             .brokers
@@ -456,7 +484,7 @@ async fn read(
         Err(why) => Err(why.clone()),
     };
     let mut in_use = BTreeMap::new();
-    if let (Kind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
+    if let (MetadataKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
             // Without an answer, the queues stay.
             if let Ok(queues) = shared.brokers.queues_in_use(address, &topic).await {
@@ -464,22 +492,22 @@ async fn read(
             }
         }
     }
-    BrokerGroup {
+    BrokerGroupMetadata {
         in_use,
-        ..BrokerGroup::new(name, table)
+        ..BrokerGroupMetadata::new(name, table)
     }
 }
 
 /// Makes the changes of one broker one after the other. After a failure of the connection, the rest would fail as well.
-async fn changes(
-    shared: &Shared,
-    kind: Kind,
+async fn apply_changes(
+    shared: &MetadataContext,
+    kind: MetadataKind,
     namespace: &str,
     broker: &str,
-    changes: Vec<&Change>,
-) -> Failures {
-    let mut failures = Failures::new();
-    let mut gone: Option<Failure> = None;
+    changes: Vec<&MetadataChange>,
+) -> ChangeFailures {
+    let mut failures = ChangeFailures::new();
+    let mut gone: Option<ChangeFailure> = None;
     for change in changes {
         let result = match &gone {
             Some(failure) => Err(failure.clone()),
@@ -507,10 +535,10 @@ async fn changes(
 
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic registers it again.
 async fn delete(
-    shared: &Shared,
+    shared: &MetadataContext,
     cluster: &RocketCluster,
-    kind: Kind,
-    deletion: &Deletion,
+    kind: MetadataKind,
+    deletion: &MetadataDeletion,
     masters: &BTreeMap<&str, Result<&str, String>>,
 ) -> Result<(), String> {
     let name = &deletion.name;
@@ -529,7 +557,10 @@ async fn delete(
     if let Some(servers) = servers.and_then(|servers| servers.nodes.as_deref()) {
         let own = cluster.name_any();
         let known_as = cluster.spec.cluster_name.as_ref().unwrap_or(&own);
-        shared.brokers.forget(servers, known_as, kind, name).await?;
+        shared
+            .brokers
+            .delete_routes(servers, known_as, kind, name)
+            .await?;
     }
     let note = format!(
         "deleted the {} {name}, because its object was deleted",
@@ -539,17 +570,17 @@ async fn delete(
     let about = reference(cluster);
     shared
         .context
-        .tell(&about, EventType::Normal, "Deleted", "Reconcile", &note)
+        .record_event(&about, EventType::Normal, "Deleted", "Reconcile", &note)
         .await;
     Ok(())
 }
 
 /// Writes the status of an object if it has changed, and an event when only the user can help.
-async fn write_status<K: Kubernetes>(
-    context: &Context,
+async fn write_status<K: KubeMetadataResource>(
+    context: &ReconcileContext,
     namespace: &str,
-    declaration: &Declaration,
-    status: &DeclaredStatus,
+    declaration: &DesiredMetadata,
+    status: &MetadataResourceStatus,
 ) -> Result<(), Error> {
     if declaration.status.as_ref() == Some(status) {
         return Ok(());
@@ -558,7 +589,7 @@ async fn write_status<K: Kubernetes>(
     let Some(written) = patch::<K>(context, namespace, name, status).await? else {
         return Ok(());
     };
-    let stalled = |status: &DeclaredStatus| {
+    let stalled = |status: &MetadataResourceStatus| {
         let found = status.conditions.iter().find(|c| c.type_ == STALLED);
         found.map(|c| (c.reason.clone(), c.message.clone()))
     };
@@ -567,39 +598,46 @@ async fn write_status<K: Kubernetes>(
     {
         let about = reference(&written);
         context
-            .tell(&about, EventType::Warning, &reason, "Reconcile", &message)
+            .record_event(&about, EventType::Warning, &reason, "Reconcile", &message)
             .await;
     }
     Ok(())
 }
 
 /// Reports to all objects of a RocketCluster that it does not exist.
-async fn without_cluster(shared: &Shared, namespace: &str, cluster: &str) -> Result<(), Error> {
+async fn report_missing_cluster(
+    shared: &MetadataContext,
+    namespace: &str,
+    cluster: &str,
+) -> Result<(), Error> {
     let context = &shared.context;
-    let held = Held {
+    let held = BlockedReason {
         reason: "ClusterNotFound",
         message: format!("there is no RocketCluster {cluster} in this namespace"),
     };
-    gone::<RocketTopic>(context, namespace, cluster, &held).await?;
-    gone::<RocketConsumerGroup>(context, namespace, cluster, &held).await?;
-    gone::<RocketUser>(context, namespace, cluster, &held).await
+    report_missing_for_kind::<RocketTopic>(context, namespace, cluster, &held).await?;
+    report_missing_for_kind::<RocketConsumerGroup>(context, namespace, cluster, &held).await?;
+    report_missing_for_kind::<RocketUser>(context, namespace, cluster, &held).await
 }
 
-async fn gone<K: Kubernetes>(
-    context: &Context,
+async fn report_missing_for_kind<K: KubeMetadataResource>(
+    context: &ReconcileContext,
     namespace: &str,
     cluster: &str,
-    held: &Held,
+    held: &BlockedReason,
 ) -> Result<(), Error> {
-    for declaration in objects::<K>(context, namespace, cluster).await?.declared {
-        let status = topics::held(&declaration, held, &now());
+    for declaration in list_resources::<K>(context, namespace, cluster)
+        .await?
+        .declared
+    {
+        let status = topics::blocked_status(&declaration, held, &now());
         write_status::<K>(context, namespace, &declaration, &status).await?;
     }
     Ok(())
 }
 
 /// The names that are deleted when their objects are gone, in a ConfigMap of the RocketCluster.
-struct Notes {
+struct DeletionList {
     written: BTreeMap<String, String>,
     topics: BTreeSet<String>,
     groups: BTreeSet<String>,
@@ -625,9 +663,9 @@ fn is_recorded_for(map: &ConfigMap, cluster: &RocketCluster) -> bool {
     uid == cluster.metadata.uid.as_ref()
 }
 
-impl Notes {
-    async fn read(context: &Context, cluster: &RocketCluster) -> Result<Self, Error> {
-        let name = names::noted_topics(&cluster.name_any());
+impl DeletionList {
+    async fn read(context: &ReconcileContext, cluster: &RocketCluster) -> Result<Self, Error> {
+        let name = names::deletion_list(&cluster.name_any());
         let api = api::<ConfigMap>(context, cluster.namespace().as_deref());
         let found = api.get_opt(&name).await;
         let found = found.during(|| format!("read ConfigMap {name}"))?;
@@ -656,24 +694,28 @@ impl Notes {
         self.topics.is_empty() && self.groups.is_empty() && self.users.is_empty()
     }
 
-    fn of(&mut self, kind: Kind) -> &mut BTreeSet<String> {
+    fn names_mut(&mut self, kind: MetadataKind) -> &mut BTreeSet<String> {
         match kind {
-            Kind::Topic => &mut self.topics,
-            Kind::ConsumerGroup => &mut self.groups,
-            Kind::User => &mut self.users,
+            MetadataKind::Topic => &mut self.topics,
+            MetadataKind::ConsumerGroup => &mut self.groups,
+            MetadataKind::User => &mut self.users,
         }
     }
 
-    fn set(&mut self, kind: Kind, names: BTreeSet<String>) {
-        *self.of(kind) = names;
+    fn set(&mut self, kind: MetadataKind, names: BTreeSet<String>) {
+        *self.names_mut(kind) = names;
     }
 
-    fn remove(&mut self, kind: Kind, name: &str) {
-        self.of(kind).remove(name);
+    fn remove(&mut self, kind: MetadataKind, name: &str) {
+        self.names_mut(kind).remove(name);
     }
 
     /// Writes them if they have changed.
-    async fn write(&mut self, context: &Context, cluster: &RocketCluster) -> Result<(), Error> {
+    async fn write(
+        &mut self,
+        context: &ReconcileContext,
+        cluster: &RocketCluster,
+    ) -> Result<(), Error> {
         let text = |names: &BTreeSet<String>| {
             let lines: Vec<&str> = names.iter().map(String::as_str).collect();
             lines.join("\n")
@@ -692,7 +734,7 @@ impl Notes {
         if data == self.written || self.is_empty() && self.written.is_empty() {
             return Ok(());
         }
-        let name = names::noted_topics(&cluster.name_any());
+        let name = names::deletion_list(&cluster.name_any());
         // Without the label of managed objects, the other controller does not take it for one of its own.
         let map = json!({
             "apiVersion": "v1",

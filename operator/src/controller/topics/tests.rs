@@ -3,26 +3,30 @@
 use std::sync::Mutex;
 
 use futures::future::BoxFuture;
-use operator_core::topics::Table;
+use operator_core::topics::MetadataTable;
 use remoting::RemotingClient;
 use serde_json::Value;
 
 use super::*;
 use crate::controller::secrets;
-use crate::fixtures::{Crash, Fake};
+use crate::fixtures::{CrashPoint, FakeKube};
 
 /// Brokers by address, each with its topics. Consumer groups take the same way, so one table is enough.
 #[derive(Clone, Default)]
-struct Memory {
-    tables: Arc<Mutex<BTreeMap<String, Table>>>,
+struct FakeMetadataAdmin {
+    tables: Arc<Mutex<BTreeMap<String, MetadataTable>>>,
     /// Addresses that do not answer.
     away: Arc<Mutex<BTreeSet<String>>>,
     /// Calls that changed something.
     writes: Arc<Mutex<Vec<String>>>,
 }
 
-impl Memory {
-    fn answer<T>(&self, broker: &str, answer: impl FnOnce(&mut Table) -> T) -> Result<T, String> {
+impl FakeMetadataAdmin {
+    fn answer<T>(
+        &self,
+        broker: &str,
+        answer: impl FnOnce(&mut MetadataTable) -> T,
+    ) -> Result<T, String> {
         if self.away.lock().unwrap().contains(broker) {
             return Err("connection refused".to_owned());
         }
@@ -30,7 +34,7 @@ impl Memory {
         Ok(answer(tables.entry(broker.to_owned()).or_default()))
     }
 
-    fn noted(&self, what: String) {
+    fn record_write(&self, what: String) {
         self.writes.lock().unwrap().push(what);
     }
 
@@ -56,17 +60,17 @@ impl Memory {
     }
 }
 
-impl Brokers for Memory {
-    fn through(&self, _: &RemotingClient) -> Arc<dyn Brokers> {
+impl MetadataAdmin for FakeMetadataAdmin {
+    fn with_client(&self, _: &RemotingClient) -> Arc<dyn MetadataAdmin> {
         Arc::new(self.clone())
     }
 
     fn table<'a>(
         &'a self,
         broker: &'a str,
-        _: Kind,
+        _: MetadataKind,
         names: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<Table, String>> {
+    ) -> BoxFuture<'a, Result<MetadataTable, String>> {
         let all = self.answer(broker, |table| {
             let rows = table.iter().filter(|(name, _)| names.contains(*name));
             rows.map(|(name, row)| (name.clone(), row.clone()))
@@ -82,14 +86,14 @@ impl Brokers for Memory {
     fn change<'a>(
         &'a self,
         broker: &'a str,
-        _: Kind,
-        change: &'a Change,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
-        self.noted(format!("{} {}", change.broker, change.name));
+        _: MetadataKind,
+        change: &'a MetadataChange,
+    ) -> BoxFuture<'a, Result<(), ChangeFailure>> {
+        self.record_write(format!("{} {}", change.broker, change.name));
         let done = self.answer(broker, |table| {
             table.insert(change.name.clone(), change.after.clone());
         });
-        let failed = |why| Failure {
+        let failed = |why| ChangeFailure {
             refused: false,
             why,
         };
@@ -99,21 +103,21 @@ impl Brokers for Memory {
     fn delete<'a>(
         &'a self,
         broker: &'a str,
-        _: Kind,
+        _: MetadataKind,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>> {
-        self.noted(format!("{broker} without {name}"));
+        self.record_write(format!("{broker} without {name}"));
         let done = self.answer(broker, |table| {
             table.remove(name);
         });
         Box::pin(future::ready(done))
     }
 
-    fn forget<'a>(
+    fn delete_routes<'a>(
         &'a self,
         _: &'a str,
         _: &'a str,
-        _: Kind,
+        _: MetadataKind,
         _: &'a str,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(future::ready(Ok(())))
@@ -121,28 +125,28 @@ impl Brokers for Memory {
 }
 
 /// A cluster with two broker groups, whose masters have the addresses `a` and `b`.
-fn world() -> (Fake, Arc<Memory>, Arc<Shared>) {
-    let fake = Fake::default();
+fn setup() -> (FakeKube, Arc<FakeMetadataAdmin>, Arc<MetadataContext>) {
+    let fake = FakeKube::default();
     fake.user_applies("demo", json!({"mode": "multi-master"}));
     let broker = |name: &str, address: &str| json!({"name": name, "pod": format!("demo-{name}-0"), "role": "Master", "address": address, "ready": true, "registered": true, "upToDate": true});
     let brokers = json!([broker("broker-0", "a"), broker("broker-1", "b")]);
     fake.edit("rocketclusters", "demo", |o| {
         o["status"]["brokers"] = brokers
     });
-    let memory = Arc::new(Memory::default());
+    let memory = Arc::new(FakeMetadataAdmin::default());
     let shared = shared(&fake, &memory);
     (fake, memory, shared)
 }
 
 /// A new operator process.
-fn shared(fake: &Fake, memory: &Arc<Memory>) -> Arc<Shared> {
-    Arc::new(Shared {
+fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataContext> {
+    Arc::new(MetadataContext {
         context: fake.context(),
         brokers: memory.clone(),
     })
 }
 
-fn apply(fake: &Fake, plural: &str, name: &str, spec: Value) {
+fn apply(fake: &FakeKube, plural: &str, name: &str, spec: Value) {
     let kind = match plural {
         "rockettopics" => "RocketTopic",
         "rocketusers" => "RocketUser",
@@ -151,12 +155,12 @@ fn apply(fake: &Fake, plural: &str, name: &str, spec: Value) {
     let object = json!({
         "apiVersion": "rocketcluster.io/v1alpha1", "kind": kind, "spec": spec,
         "metadata": {"name": name, "namespace": "shop", "uid": format!("uid-{name}"), "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"},
-        "status": operator_core::api::new_status(),
+        "status": operator_core::api::initial_status(),
     });
     fake.insert(plural, object);
 }
 
-async fn again(fake: &Fake, shared: &Arc<Shared>) -> Result<Action, Error> {
+async fn reconcile_once(fake: &FakeKube, shared: &Arc<MetadataContext>) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", "demo").unwrap();
     reconcile(
         Arc::new(serde_json::from_value(object).unwrap()),
@@ -165,7 +169,7 @@ async fn again(fake: &Fake, shared: &Arc<Shared>) -> Result<Action, Error> {
     .await
 }
 
-fn ready(fake: &Fake, plural: &str, name: &str) -> String {
+fn ready(fake: &FakeKube, plural: &str, name: &str) -> String {
     let status = fake.get(plural, name).unwrap()["status"].take();
     assert_eq!(status["observedGeneration"], 1);
     let ready = &status["conditions"][0];
@@ -178,11 +182,11 @@ fn ready(fake: &Fake, plural: &str, name: &str) -> String {
 
 #[tokio::test]
 async fn a_topic_comes_to_all_groups_and_is_put_back() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     memory.set("a", "other", 3);
     assert_eq!(
-        again(&fake, &shared).await.unwrap(),
-        Action::requeue(NOTHING_THERE)
+        reconcile_once(&fake, &shared).await.unwrap(),
+        Action::requeue(EMPTY_RESYNC_INTERVAL)
     );
     apply(
         &fake,
@@ -196,7 +200,10 @@ async fn a_topic_comes_to_all_groups_and_is_put_back() {
         "elsewhere",
         json!({"cluster": "other"}),
     );
-    assert_eq!(again(&fake, &shared).await.unwrap(), Action::requeue(CALM));
+    assert_eq!(
+        reconcile_once(&fake, &shared).await.unwrap(),
+        Action::requeue(RESYNC_INTERVAL)
+    );
     assert_eq!(ready(&fake, "rockettopics", "orders"), "True AsAsked");
     let both = (
         vec!["orders=4".to_owned(), "other=3".to_owned()],
@@ -207,7 +214,7 @@ async fn a_topic_comes_to_all_groups_and_is_put_back() {
     memory.set("a", "orders", 2);
     memory.answer("b", |table| table.clear()).unwrap();
     memory.writes.lock().unwrap().clear();
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!((memory.has("a"), memory.has("b")), both);
     assert_eq!(
         *memory.writes.lock().unwrap(),
@@ -217,14 +224,14 @@ async fn a_topic_comes_to_all_groups_and_is_put_back() {
     // An unchanged cluster is only read.
     fake.state().writes.clear();
     memory.writes.lock().unwrap().clear();
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(fake.state().writes, [""; 0]);
     assert!(memory.writes.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn a_broker_that_was_down_gets_the_change_later() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     apply(
         &fake,
         "rocketconsumergroups",
@@ -232,14 +239,20 @@ async fn a_broker_that_was_down_gets_the_change_later() {
         json!({"cluster": "demo", "maxRetries": 3}),
     );
     memory.away.lock().unwrap().insert("b".to_owned());
-    assert_eq!(again(&fake, &shared).await.unwrap(), Action::requeue(STUCK));
+    assert_eq!(
+        reconcile_once(&fake, &shared).await.unwrap(),
+        Action::requeue(STALLED_REQUEUE_INTERVAL)
+    );
     assert_eq!(
         ready(&fake, "rocketconsumergroups", "billing"),
         "False WaitsForBrokers"
     );
     assert_eq!((memory.has("a").len(), memory.has("b").len()), (1, 0));
     memory.away.lock().unwrap().clear();
-    assert_eq!(again(&fake, &shared).await.unwrap(), Action::requeue(CALM));
+    assert_eq!(
+        reconcile_once(&fake, &shared).await.unwrap(),
+        Action::requeue(RESYNC_INTERVAL)
+    );
     assert_eq!(
         ready(&fake, "rocketconsumergroups", "billing"),
         "True AsAsked"
@@ -249,40 +262,45 @@ async fn a_broker_that_was_down_gets_the_change_later() {
 
 #[tokio::test]
 async fn what_was_deleted_while_nobody_looked_is_found() {
-    let (fake, memory, before) = world();
+    let (fake, memory, before) = setup();
     let spec = |when: &str| json!({"cluster": "demo", "queues": 1, "whenDeleted": when});
     apply(&fake, "rockettopics", "kept", spec("Retain"));
     apply(&fake, "rockettopics", "gone", spec("Delete"));
     memory.set("a", "unmanaged", 1);
-    again(&fake, &before).await.unwrap();
+    reconcile_once(&fake, &before).await.unwrap();
     fake.remove("rockettopics", "kept");
     fake.remove("rockettopics", "gone");
     memory.away.lock().unwrap().insert("b".to_owned());
     let later = shared(&fake, &memory);
-    assert_eq!(again(&fake, &later).await.unwrap(), Action::requeue(STUCK));
+    assert_eq!(
+        reconcile_once(&fake, &later).await.unwrap(),
+        Action::requeue(STALLED_REQUEUE_INTERVAL)
+    );
     memory.away.lock().unwrap().clear();
-    again(&fake, &later).await.unwrap();
+    reconcile_once(&fake, &later).await.unwrap();
     assert_eq!(memory.has("a"), ["kept=1", "unmanaged=1"]);
     assert_eq!(memory.has("b"), ["kept=1"]);
     assert_eq!(
-        again(&fake, &later).await.unwrap(),
-        Action::requeue(NOTHING_THERE)
+        reconcile_once(&fake, &later).await.unwrap(),
+        Action::requeue(EMPTY_RESYNC_INTERVAL)
     );
 }
 
 /// The operator dies before or after each of its writes, and the object is deleted then. Its topic must go anyway.
 #[tokio::test]
 async fn no_topic_is_forgotten_when_the_operator_dies() {
-    for when in [Crash::Before, Crash::After] {
+    for when in [CrashPoint::Before, CrashPoint::After] {
         for call in 1..=2 {
-            let (fake, memory, before) = world();
+            let (fake, memory, before) = setup();
             let spec = json!({"cluster": "demo", "whenDeleted": "Delete"});
             apply(&fake, "rockettopics", "orders", spec);
-            fake.crash_soon(call, when);
-            again(&fake, &before).await.unwrap_err();
+            fake.crash_after(call, when);
+            reconcile_once(&fake, &before).await.unwrap_err();
             fake.state().crash = None;
             fake.remove("rockettopics", "orders");
-            again(&fake, &shared(&fake, &memory)).await.unwrap();
+            reconcile_once(&fake, &shared(&fake, &memory))
+                .await
+                .unwrap();
             assert_eq!(memory.has("a"), [""; 0], "{when:?} {call}");
         }
     }
@@ -290,27 +308,29 @@ async fn no_topic_is_forgotten_when_the_operator_dies() {
 
 #[tokio::test]
 async fn an_unreadable_object_lets_nothing_be_deleted() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     let spec = json!({"cluster": "demo", "queues": 1, "whenDeleted": "Delete"});
     apply(&fake, "rockettopics", "orders", spec);
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     fake.edit("rockettopics", "orders", |o| {
         o["spec"]["queues"] = json!("many")
     });
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(memory.has("a"), ["orders=1"]);
 }
 
 #[tokio::test]
 async fn an_object_without_a_cluster_says_so() {
-    let (fake, _, shared) = world();
+    let (fake, _, shared) = setup();
     apply(
         &fake,
         "rockettopics",
         "orders",
         json!({"cluster": "nowhere"}),
     );
-    without_cluster(&shared, "shop", "nowhere").await.unwrap();
+    report_missing_cluster(&shared, "shop", "nowhere")
+        .await
+        .unwrap();
     assert_eq!(
         ready(&fake, "rockettopics", "orders"),
         "False ClusterNotFound"
@@ -319,18 +339,18 @@ async fn an_object_without_a_cluster_says_so() {
 
 #[tokio::test]
 async fn a_paused_cluster_changes_no_topic() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     fake.edit("rocketclusters", "demo", |o| {
         o["spec"]["paused"] = json!(true)
     });
     apply(&fake, "rockettopics", "orders", json!({"cluster": "demo"}));
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, "rockettopics", "orders"), "False Paused");
     assert!(memory.writes.lock().unwrap().is_empty());
 }
 
 /// Lets the other controller look at the cluster, which now has users.
-async fn with_users(fake: &Fake, shared: &Arc<Shared>) {
+async fn with_users(fake: &FakeKube, shared: &Arc<MetadataContext>) {
     fake.edit("rocketclusters", "demo", |o| {
         o["spec"]["security"] = json!({"authentication": {}});
     });
@@ -345,17 +365,20 @@ async fn with_users(fake: &Fake, shared: &Arc<Shared>) {
 
 #[tokio::test]
 async fn a_user_gets_a_secret_and_goes_with_its_object() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     let spec = json!({"cluster": "demo", "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["billing"]});
     apply(&fake, "rocketusers", "billing", spec);
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(
         ready(&fake, "rocketusers", "billing"),
         "False NoAuthentication"
     );
 
     with_users(&fake, &shared).await;
-    assert_eq!(again(&fake, &shared).await.unwrap(), Action::requeue(CALM));
+    assert_eq!(
+        reconcile_once(&fake, &shared).await.unwrap(),
+        Action::requeue(RESYNC_INTERVAL)
+    );
     assert_eq!(ready(&fake, "rocketusers", "billing"), "True AsAsked");
     let secret = fake.get("secrets", "billing-rocketmq-user").unwrap();
     assert_eq!(
@@ -390,31 +413,31 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
     }
 
     // Somebody gives the user more permissions.
-    let more = |table: &mut Table| {
+    let more = |table: &mut MetadataTable| {
         let row = table.get_mut("billing").unwrap();
         row.insert("userType".to_owned(), json!("Super"));
     };
     memory.answer("a", more).unwrap();
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(row("a", "billing"), Some(expected));
 
     // Somebody deletes the Secret. Applications still have its password, and so have the brokers.
     fake.remove("secrets", "billing-rocketmq-user");
     let shared = self::shared(&fake, &memory);
     with_users(&fake, &shared).await;
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     let secret = fake.get("secrets", "billing-rocketmq-user").unwrap();
     assert_eq!(read(secret)["password"], password);
 
     fake.remove("rocketusers", "billing");
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!((row("a", "billing"), row("b", "billing")), (None, None));
     assert!(row("a", "admin").is_some());
 }
 
 #[tokio::test]
 async fn a_secret_of_somebody_else_is_not_used() {
-    let (fake, memory, shared) = world();
+    let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
     // The username is `postgres`.
     let other = json!({"metadata": {"name": "db", "namespace": "shop"}, "data": {"username": "cG9zdGdyZXM=", "password": "eA=="}});
@@ -425,7 +448,7 @@ async fn a_secret_of_somebody_else_is_not_used() {
         "billing",
         json!({"cluster": "demo", "secretName": "db"}),
     );
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(
         ready(&fake, "rocketusers", "billing"),
         "False SecretNotUsable"
@@ -448,15 +471,15 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
     ];
     // Restore tools drop owner references, keep them, or rewrite them.
     for owner in [None, Some("uid-of-demo"), Some("restored")] {
-        let (old, memory, before) = world();
+        let (old, memory, before) = setup();
         with_users(&old, &before).await;
         for (plural, name, spec) in &objects {
             apply(&old, plural, name, spec.clone());
         }
-        again(&old, &before).await.unwrap();
+        reconcile_once(&old, &before).await.unwrap();
         let all = memory.has("a");
 
-        let (fake, ..) = world();
+        let (fake, ..) = setup();
         fake.edit("rocketclusters", "demo", |o| {
             o["metadata"]["uid"] = json!("restored")
         });
@@ -469,17 +492,17 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
         let after = shared(&fake, &memory);
         with_users(&fake, &after).await;
         for (plural, name, spec) in &objects {
-            again(&fake, &after).await.unwrap();
+            reconcile_once(&fake, &after).await.unwrap();
             assert_eq!(memory.has("a"), all, "{owner:?}, before {name}");
             apply(&fake, plural, name, spec.clone());
-            again(&fake, &after).await.unwrap();
+            reconcile_once(&fake, &after).await.unwrap();
         }
 
         // The restored objects take their topics, groups and users along as usual.
         for (plural, name, _) in &objects {
             fake.remove(plural, name);
         }
-        again(&fake, &after).await.unwrap();
+        reconcile_once(&fake, &after).await.unwrap();
         assert_eq!(memory.has("a"), ["admin=null"]);
     }
 }
@@ -487,20 +510,20 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
 #[tokio::test]
 async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
     for (owner, remaining) in [("uid-of-demo", 0), ("earlier", 1)] {
-        let (fake, memory, shared) = world();
+        let (fake, memory, shared) = setup();
         apply(
             &fake,
             "rockettopics",
             "orders",
             json!({"cluster": "demo", "whenDeleted": "Delete"}),
         );
-        again(&fake, &shared).await.unwrap();
+        reconcile_once(&fake, &shared).await.unwrap();
         fake.edit("configmaps", DELETION_LIST, |map| {
             map["data"] = json!({"topics": "orders"});
             map["metadata"]["ownerReferences"][0]["uid"] = json!(owner);
         });
         fake.remove("rockettopics", "orders");
-        again(&fake, &shared).await.unwrap();
+        reconcile_once(&fake, &shared).await.unwrap();
         assert_eq!(memory.has("a").len(), remaining, "{owner}");
     }
 }
@@ -508,16 +531,16 @@ async fn a_deletion_list_without_a_uid_counts_for_its_owner_only() {
 const USER_SECRET: &str = "billing-rocketmq-user";
 
 /// A cluster with the RocketUser `billing`.
-async fn world_with_user() -> (Fake, Arc<Memory>, Arc<Shared>) {
-    let (fake, memory, shared) = world();
+async fn setup_with_user() -> (FakeKube, Arc<FakeMetadataAdmin>, Arc<MetadataContext>) {
+    let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
     apply(&fake, "rocketusers", "billing", json!({"cluster": "demo"}));
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     (fake, memory, shared)
 }
 
 /// The password in a Secret, which all brokers must have, too.
-fn effective_password(fake: &Fake, memory: &Memory, secret: &str) -> String {
+fn effective_password(fake: &FakeKube, memory: &FakeMetadataAdmin, secret: &str) -> String {
     let secret = fake.get("secrets", secret).expect("the Secret exists");
     let data = secrets::contents(&serde_json::from_value(secret).unwrap());
     for table in memory.tables.lock().unwrap().values() {
@@ -531,21 +554,21 @@ async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
     for object in ["billing", "renamed"] {
         for (collected, reconciled) in [(true, true), (true, false), (false, true), (false, false)]
         {
-            let (fake, memory, shared) = world_with_user().await;
+            let (fake, memory, shared) = setup_with_user().await;
             let old = effective_password(&fake, &memory, USER_SECRET);
             fake.remove("rocketusers", "billing");
             if collected {
                 fake.remove("secrets", USER_SECRET);
             }
             if reconciled {
-                again(&fake, &shared).await.unwrap();
+                reconcile_once(&fake, &shared).await.unwrap();
             }
             let spec = json!({"cluster": "demo", "user": "billing", "secretName": USER_SECRET});
             apply(&fake, "rocketusers", object, spec);
             fake.edit("rocketusers", object, |o| {
                 o["metadata"]["uid"] = json!("second")
             });
-            again(&fake, &shared).await.unwrap();
+            reconcile_once(&fake, &shared).await.unwrap();
             assert_eq!(ready(&fake, "rocketusers", object), "True AsAsked");
             assert_ne!(
                 effective_password(&fake, &memory, USER_SECRET),
@@ -561,11 +584,11 @@ async fn a_user_that_is_created_again_gets_a_new_secret_and_password() {
 #[tokio::test(start_paused = true)]
 async fn a_changed_password_takes_effect_however_often_the_cluster_is_reconciled() {
     for secret in [USER_SECRET, "demo-rocketmq-admin"] {
-        let (fake, memory, shared) = world_with_user().await;
+        let (fake, memory, shared) = setup_with_user().await;
         fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
         for _ in 0..2 {
-            tokio::time::advance(users::AGE / 2).await;
-            again(&fake, &shared).await.unwrap();
+            tokio::time::advance(users::CACHE_TTL / 2).await;
+            reconcile_once(&fake, &shared).await.unwrap();
         }
         assert_eq!(effective_password(&fake, &memory, secret), "new");
     }
@@ -573,31 +596,31 @@ async fn a_changed_password_takes_effect_however_often_the_cluster_is_reconciled
 
 #[tokio::test]
 async fn a_cluster_that_is_created_again_uses_its_own_admin_password() {
-    let (fake, memory, shared) = world_with_user().await;
+    let (fake, memory, shared) = setup_with_user().await;
     let secret = "demo-rocketmq-admin";
     fake.edit("rocketclusters", "demo", |o| {
         o["metadata"]["uid"] = json!("second")
     });
     fake.edit("secrets", secret, |o| o["data"]["password"] = json!("bmV3"));
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(effective_password(&fake, &memory, secret), "new");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_deleted_secret_gets_its_password_back_after_an_outage_of_the_brokers() {
-    let (fake, memory, shared) = world_with_user().await;
+    let (fake, memory, shared) = setup_with_user().await;
     let password = effective_password(&fake, &memory, USER_SECRET);
     fake.remove("secrets", USER_SECRET);
-    tokio::time::advance(users::AGE).await;
+    tokio::time::advance(users::CACHE_TTL).await;
     memory
         .away
         .lock()
         .unwrap()
         .extend(["a", "b"].map(str::to_owned));
     for _ in 0..2 {
-        again(&fake, &shared).await.unwrap();
+        reconcile_once(&fake, &shared).await.unwrap();
     }
     memory.away.lock().unwrap().clear();
-    again(&fake, &shared).await.unwrap();
+    reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(effective_password(&fake, &memory, USER_SECRET), password);
 }

@@ -9,36 +9,36 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::{Api, ResourceExt};
 use operator_core::api::{GROUP, RocketCluster, VERSION};
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY, names};
-use operator_core::security::{self, Data, PASSWORD, USERNAME};
-use operator_core::topics::{Declaration, Kind, first_user};
+use operator_core::security::{self, PASSWORD, SecretData, USERNAME};
+use operator_core::topics::{DesiredMetadata, MetadataKind, initial_user};
 use tokio::time::Instant;
 
-use super::{Objects, Shared, masters};
+use super::{ListedResources, MetadataContext, masters};
 use crate::controller::secrets;
-use crate::error::{During, Error};
+use crate::error::{Error, KubeResultExt};
 
 /// A Secret is read again after this time, because there is no watch on Secrets.
-pub(super) const AGE: Duration = Duration::from_secs(120);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(120);
 /// Limit of remembered Secrets. When it is reached, all are forgotten and read once more.
-const MAX_REMEMBERED: usize = 100_000;
+const MAX_CACHE_ENTRIES: usize = 100_000;
 /// The kind that owns the Secret of a user.
 const OWNER_KIND: &str = "RocketUser";
 
 /// The Secrets of users as they were read last, by the uid of the object that uses them and their
 /// name. An object that is created again has another uid.
 #[derive(Default)]
-pub(crate) struct Passwords(Mutex<HashMap<(String, String), (Instant, Data)>>);
+pub(crate) struct UserSecretCache(Mutex<HashMap<(String, String), (Instant, SecretData)>>);
 
-impl Passwords {
-    fn last(&self, key: &(String, String)) -> Option<Data> {
+impl UserSecretCache {
+    fn get(&self, key: &(String, String)) -> Option<SecretData> {
         let known = self.0.lock().ok()?;
         let (at, data) = known.get(key)?;
-        (at.elapsed() < AGE).then(|| data.clone())
+        (at.elapsed() < CACHE_TTL).then(|| data.clone())
     }
 
-    fn keep(&self, key: (String, String), data: &Data) {
+    fn insert(&self, key: (String, String), data: &SecretData) {
         if let Ok(mut known) = self.0.lock() {
-            if known.len() >= MAX_REMEMBERED {
+            if known.len() >= MAX_CACHE_ENTRIES {
                 known.clear();
             }
             known.insert(key, (Instant::now(), data.clone()));
@@ -48,9 +48,9 @@ impl Passwords {
 
 /// Adds the passwords to the users of a cluster, and the cluster's first user. Makes the Secrets that are missing.
 pub(super) async fn add_passwords(
-    shared: &Shared,
+    shared: &MetadataContext,
     cluster: &RocketCluster,
-    users: &mut Objects,
+    users: &mut ListedResources,
 ) -> Result<(), Error> {
     let context = &shared.context;
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
@@ -60,44 +60,44 @@ pub(super) async fn add_passwords(
             continue;
         };
         let key = (user.uid.clone().unwrap_or_default(), secret.clone());
-        let read = match context.passwords.last(&key) {
+        let read = match context.passwords.get(&key) {
             Some(cached) => Ok(cached),
-            None => of_user(shared, &api, cluster, user, &secret, &users.live_uids)
+            None => ensure_user_secret(shared, &api, cluster, user, &secret, &users.live_uids)
                 .await
                 .and_then(|data| check(&secret, user, &data).map(|()| data))
-                .inspect(|data| context.passwords.keep(key, data)),
+                .inspect(|data| context.passwords.insert(key, data)),
         };
         match read {
             Ok(data) => user.set_password(&data[PASSWORD]),
-            Err(error) if error.is_refusal() => user.problem = Some(error.to_string()),
+            Err(error) if error.is_permanent() => user.problem = Some(error.to_string()),
             Err(error) => return Err(error),
         }
     }
     let secret = names::admin_secret(&name);
     let key = (cluster.uid().unwrap_or_default(), secret.clone());
-    let first = match context.passwords.last(&key) {
+    let first = match context.passwords.get(&key) {
         Some(cached) => Some(cached),
         // The other controller makes this one, and reports what is wrong with it.
         None => secrets::read(&api, &secret)
             .await?
             .filter(|data| secrets::check_user(&secret, data).is_ok())
-            .inspect(|data| context.passwords.keep(key, data)),
+            .inspect(|data| context.passwords.insert(key, data)),
     };
     if let Some(data) = first {
-        let first = first_user(&secret, &data[USERNAME], &data[PASSWORD]);
+        let first = initial_user(&secret, &data[USERNAME], &data[PASSWORD]);
         users.of_cluster.push(first);
     }
     Ok(())
 }
 
-async fn of_user(
-    shared: &Shared,
+async fn ensure_user_secret(
+    shared: &MetadataContext,
     api: &Api<Secret>,
     cluster: &RocketCluster,
-    user: &Declaration,
+    user: &DesiredMetadata,
     secret: &str,
     live_uids: &BTreeSet<String>,
-) -> Result<Data, Error> {
+) -> Result<SecretData, Error> {
     let found = api
         .get_opt(secret)
         .await
@@ -156,7 +156,7 @@ fn is_leftover(secret: &Secret, live_uids: &BTreeSet<String>) -> bool {
 
 /// The password that the brokers have for a user. An error if none has one and not all were asked.
 async fn password(
-    shared: &Shared,
+    shared: &MetadataContext,
     cluster: &RocketCluster,
     user: &str,
 ) -> Result<Option<String>, String> {
@@ -165,7 +165,12 @@ async fn password(
     let mut failed = None;
     for master in masters(&status).into_values() {
         let table = match master {
-            Ok(address) => shared.brokers.table(address, Kind::User, &names).await,
+            Ok(address) => {
+                shared
+                    .brokers
+                    .table(address, MetadataKind::User, &names)
+                    .await
+            }
             Err(why) => Err(why),
         };
         match table {
@@ -181,7 +186,7 @@ async fn password(
     failed.map_or(Ok(None), Err)
 }
 
-fn check(secret: &str, user: &Declaration, data: &Data) -> Result<(), Error> {
+fn check(secret: &str, user: &DesiredMetadata, data: &SecretData) -> Result<(), Error> {
     security::check_user_named(&user.name, data)
         .map_err(|problem| secrets::unusable(secret, &problem))
 }

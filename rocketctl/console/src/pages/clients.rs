@@ -6,29 +6,29 @@ use protocol::body::ProducerTableInfo;
 use protocol::version_name;
 use serde::Serialize;
 
-use super::Paged;
-use crate::answers::Missing;
+use super::Pagination;
+use crate::cache::MissingBrokers;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Page {
+pub(crate) struct ProducersPage {
     #[serde(flatten)]
-    pub(crate) paged: Paged,
+    pub(crate) paged: Pagination,
     pub(crate) groups: Vec<ProducerGroup>,
     #[serde(flatten)]
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingBrokers,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ProducerGroup {
     pub(crate) name: String,
-    pub(crate) producers: Vec<Producer>,
+    pub(crate) producers: Vec<ProducerRow>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Producer {
+pub(crate) struct ProducerRow {
     pub(crate) client_id: String,
     pub(crate) address: String,
     pub(crate) language: String,
@@ -41,8 +41,8 @@ pub(crate) struct Producer {
 /// All producers by group. `tables`: the answers, by broker name.
 pub(crate) fn producers(
     tables: &BTreeMap<String, &ProducerTableInfo>,
-) -> BTreeMap<String, Vec<Producer>> {
-    let mut found: BTreeMap<String, BTreeMap<String, Producer>> = BTreeMap::new();
+) -> BTreeMap<String, Vec<ProducerRow>> {
+    let mut found: BTreeMap<String, BTreeMap<String, ProducerRow>> = BTreeMap::new();
     for (broker, table) in tables {
         for (group, producers) in &table.data {
             for producer in producers {
@@ -50,7 +50,7 @@ pub(crate) fn producers(
                     .entry(group.clone())
                     .or_default()
                     .entry(producer.client_id.clone())
-                    .or_insert_with(|| Producer {
+                    .or_insert_with(|| ProducerRow {
                         client_id: producer.client_id.clone(),
                         address: producer.remote_ip.clone(),
                         language: producer.language.name().to_owned(),

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use admin::{Standing, combine, elect};
+use admin::{ReplicaRoleInfo, apply_dledger_status, combine};
 use protocol::body::{ClusterInfo, DLedgerState};
 use serde::Serialize;
 
-use crate::answers::{Known, Report};
+use crate::cache::{BrokerReport, Cached};
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Page {
+pub(crate) struct ClusterPage {
     pub(crate) groups: Vec<BrokerGroup>,
     /// Brokers that are registered, and those of them that answer.
     pub(crate) brokers: usize,
@@ -29,16 +29,16 @@ pub(crate) struct BrokerGroup {
     pub(crate) has_master: bool,
     /// Replicas that have everything, and all replicas, without the master.
     pub(crate) in_sync: Option<(usize, usize)>,
-    pub(crate) brokers: Vec<Broker>,
+    pub(crate) brokers: Vec<BrokerRow>,
 }
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Broker {
+pub(crate) struct BrokerRow {
     pub(crate) id: i64,
     pub(crate) address: String,
     #[serde(flatten)]
-    pub(crate) standing: Standing,
+    pub(crate) standing: ReplicaRoleInfo,
     pub(crate) version: Option<String>,
     pub(crate) in_per_second: Option<f64>,
     pub(crate) out_per_second: Option<f64>,
@@ -56,9 +56,9 @@ pub(crate) struct Broker {
 }
 
 /// The figures of a broker, which are all text.
-struct Figures<'a>(&'a BTreeMap<String, String>);
+struct BrokerRuntimeStats<'a>(&'a BTreeMap<String, String>);
 
-impl Figures<'_> {
+impl BrokerRuntimeStats<'_> {
     /// The first number. Rates have three: for 10 seconds, one minute and ten minutes.
     fn number<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
         self.0.get(key)?.split_whitespace().next()?.parse().ok()
@@ -69,18 +69,23 @@ impl Figures<'_> {
     }
 }
 
-fn broker(id: i64, address: &str, standing: Standing, known: &Known<Report>) -> Broker {
+fn broker(
+    id: i64,
+    address: &str,
+    standing: ReplicaRoleInfo,
+    known: &Cached<BrokerReport>,
+) -> BrokerRow {
     let Some(report) = &known.value else {
-        return Broker {
+        return BrokerRow {
             id,
             address: address.to_owned(),
             standing,
             failure: known.failure.clone(),
-            ..Broker::default()
+            ..BrokerRow::default()
         };
     };
-    let figures = Figures(&report.figures);
-    Broker {
+    let figures = BrokerRuntimeStats(&report.figures);
+    BrokerRow {
         id,
         address: address.to_owned(),
         standing,
@@ -101,7 +106,10 @@ fn broker(id: i64, address: &str, standing: Standing, known: &Known<Report>) -> 
 }
 
 /// `reports`: by address.
-pub(crate) fn page(table: &ClusterInfo, reports: &BTreeMap<String, Known<Report>>) -> Page {
+pub(crate) fn page(
+    table: &ClusterInfo,
+    reports: &BTreeMap<String, Cached<BrokerReport>>,
+) -> ClusterPage {
     let answered = |address: &String| reports.get(address)?.value.as_ref();
     let addresses = || {
         table
@@ -110,23 +118,23 @@ pub(crate) fn page(table: &ClusterInfo, reports: &BTreeMap<String, Known<Report>
             .flat_map(|group| group.broker_addrs.values())
     };
     let ends = addresses().filter_map(|address| {
-        let end = Figures(&answered(address)?.figures).number("commitLogMaxOffset")?;
+        let end = BrokerRuntimeStats(&answered(address)?.figures).number("commitLogMaxOffset")?;
         Some((address.clone(), end))
     });
     let elections = addresses()
         .filter_map(|address| Some((address.clone(), answered(address)?.election.clone()?)));
     let elections = elections.collect();
     let mut standings = combine(table, &ends.collect());
-    elect(&mut standings, &elections);
+    apply_dledger_status(&mut standings, &elections);
 
-    let mut page = Page::default();
+    let mut page = ClusterPage::default();
     for (name, group) in &table.broker_addr_table {
-        let brokers: Vec<Broker> = group
+        let brokers: Vec<BrokerRow> = group
             .broker_addrs
             .iter()
             .map(|(id, address)| {
                 let standing = standings.get(address).cloned().unwrap_or_default();
-                let unknown = Known::default();
+                let unknown = Cached::default();
                 broker(
                     *id,
                     address,
@@ -150,7 +158,7 @@ pub(crate) fn page(table: &ClusterInfo, reports: &BTreeMap<String, Known<Report>
     }
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
-    let sum = |figure: fn(&Broker) -> Option<f64>| {
+    let sum = |figure: fn(&BrokerRow) -> Option<f64>| {
         let masters = page.groups.iter().map(|group| &group.brokers);
         masters
             .filter_map(|brokers| brokers.iter().find(|b| b.id == 0))
@@ -163,7 +171,7 @@ pub(crate) fn page(table: &ClusterInfo, reports: &BTreeMap<String, Known<Report>
 }
 
 /// How many of a master's replicas have everything, as the master reports it.
-fn in_sync(master: &Report, registered: usize) -> Option<(usize, usize)> {
+fn in_sync(master: &BrokerReport, registered: usize) -> Option<(usize, usize)> {
     if let Some(election) = &master.election
         && election.state == DLedgerState::Leader
     {
@@ -200,19 +208,19 @@ mod tests {
             ("commitLogMaxOffset", "9007199254740993"),
             ("commitLogMinOffset", "0"),
         ];
-        let report = Report {
+        let report = BrokerReport {
             figures: figures
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .into(),
-            ..Report::default()
+            ..BrokerReport::default()
         };
-        let known = Known {
+        let known = Cached {
             value: Some(Arc::new(report)),
-            ..Known::default()
+            ..Cached::default()
         };
-        let dead = Known {
+        let dead = Cached {
             failure: Some("no answer".to_owned()),
-            ..Known::default()
+            ..Cached::default()
         };
         let reports = BTreeMap::from([("m:1".to_owned(), known), ("n:1".to_owned(), dead)]);
         let page = page(&table, &reports);

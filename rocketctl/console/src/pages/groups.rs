@@ -9,35 +9,35 @@ use protocol::body::{
 use protocol::version_name;
 use serde::Serialize;
 
-use super::reasons::Finding;
+use super::diagnosis::DiagnosisFinding;
 use super::topics::{SMALL_BACKLOG, percent};
-use super::{Paged, rate};
-use crate::answers::{Known, Missing, Progress};
+use super::{Pagination, rate};
+use crate::cache::{Cached, ConsumeProgress, MissingBrokers};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct List {
+pub(crate) struct GroupListPage {
     #[serde(flatten)]
-    pub(crate) paged: Paged,
-    pub(crate) groups: Vec<Row>,
+    pub(crate) paged: Pagination,
+    pub(crate) groups: Vec<GroupRow>,
     /// Their groups may be missing.
     #[serde(flatten)]
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingBrokers,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Row {
+pub(crate) struct GroupRow {
     pub(crate) name: String,
     pub(crate) members: Option<usize>,
     #[serde(flatten)]
-    pub(crate) lag: Lag,
+    pub(crate) lag: ConsumerLag,
 }
 
 /// How far a group is behind; `None` if a broker has not answered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Lag {
+pub(crate) struct ConsumerLag {
     pub(crate) lag: Option<i64>,
     /// For how long the message that has waited longest has been waiting.
     pub(crate) lag_ms: Option<i64>,
@@ -50,28 +50,28 @@ pub(crate) struct Lag {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Group {
+pub(crate) struct GroupDetailPage {
     pub(crate) name: String,
     #[serde(flatten)]
-    pub(crate) lag: Lag,
+    pub(crate) lag: ConsumerLag,
     /// Times in milliseconds, and lags.
     pub(crate) trend: Vec<(i64, i64)>,
-    pub(crate) findings: Vec<Finding>,
-    pub(crate) members: Option<Vec<Member>>,
+    pub(crate) findings: Vec<DiagnosisFinding>,
+    pub(crate) members: Option<Vec<ConsumerRow>>,
     /// Members that did not say which queues they read.
     pub(crate) reports_missing: bool,
     pub(crate) model: Option<String>,
     pub(crate) consume_type: Option<String>,
     pub(crate) subscriptions: Vec<SubscriptionData>,
-    pub(crate) queues: Vec<Queue>,
+    pub(crate) queues: Vec<QueueProgressRow>,
     pub(crate) settings: Option<SubscriptionGroupConfig>,
     #[serde(flatten)]
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingBrokers,
 }
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Member {
+pub(crate) struct ConsumerRow {
     pub(crate) client_id: String,
     pub(crate) address: String,
     pub(crate) language: String,
@@ -82,7 +82,7 @@ pub(crate) struct Member {
 
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Queue {
+pub(crate) struct QueueProgressRow {
     #[serde(flatten)]
     pub(crate) queue: MessageQueue,
     pub(crate) consumer_offset: i64,
@@ -97,15 +97,17 @@ pub(crate) struct Queue {
 }
 
 /// The queues of a group. `progress`: of each broker.
-pub(crate) fn queues<'a>(progress: impl Iterator<Item = &'a Known<Progress>>) -> Vec<Queue> {
-    let mut queues: Vec<Queue> = progress
+pub(crate) fn queues<'a>(
+    progress: impl Iterator<Item = &'a Cached<ConsumeProgress>>,
+) -> Vec<QueueProgressRow> {
+    let mut queues: Vec<QueueProgressRow> = progress
         .filter_map(|known| Some((known, known.value.as_ref()?)))
         .flat_map(|(known, now)| {
             now.stats.offset_table.iter().map(move |(queue, offsets)| {
                 let lag = offsets.lag();
                 let before = known.before.as_ref();
                 let before = before.and_then(|(_, old)| old.stats.offset_table.get(queue));
-                Queue {
+                QueueProgressRow {
                     queue: queue.clone(),
                     consumer_offset: offsets.consumer_offset,
                     broker_offset: offsets.broker_offset,
@@ -132,23 +134,23 @@ pub(crate) fn queues<'a>(progress: impl Iterator<Item = &'a Known<Progress>>) ->
 }
 
 /// Sums over all brokers. `progress`: of each broker.
-pub(crate) fn lag(progress: &[&Known<Progress>]) -> Lag {
+pub(crate) fn lag(progress: &[&Cached<ConsumeProgress>]) -> ConsumerLag {
     let Some(now) = progress
         .iter()
         .map(|known| known.value.as_deref())
-        .collect::<Option<Vec<&Progress>>>()
+        .collect::<Option<Vec<&ConsumeProgress>>>()
     else {
-        return Lag::default();
+        return ConsumerLag::default();
     };
     let queues = queues(progress.iter().copied());
     let lag: i64 = queues.iter().map(|queue| queue.lag).sum();
     let waits: Option<Vec<i64>> = queues.iter().map(|queue| queue.lag_ms).collect();
-    let consumed = |progress: &Progress| -> i64 {
+    let consumed = |progress: &ConsumeProgress| -> i64 {
         let offsets = progress.stats.offset_table.values();
         offsets.map(|offset| offset.consumer_offset).sum()
     };
-    let behind = |progress: &Progress| admin::behind(&progress.stats);
-    let change = |figure: &dyn Fn(&Progress) -> i64| -> Option<f64> {
+    let behind = |progress: &ConsumeProgress| admin::consumer_lag(&progress.stats);
+    let change = |figure: &dyn Fn(&ConsumeProgress) -> i64| -> Option<f64> {
         let each = progress.iter().zip(&now).map(|(known, now)| {
             let (at, before) = known.before.as_ref()?;
             // The lag may shrink, so the rate of a counter does not fit.
@@ -162,7 +164,7 @@ pub(crate) fn lag(progress: &[&Known<Progress>]) -> Lag {
         let (at, before) = known.before.as_ref()?;
         rate((*at, consumed(before)), (known.at_ms, consumed(now)))
     });
-    Lag {
+    ConsumerLag {
         lag: Some(lag),
         lag_ms: waits.map(|waits| waits.into_iter().max().unwrap_or(0)),
         out_per_second: outs.sum(),
@@ -177,12 +179,12 @@ pub(crate) fn lag(progress: &[&Known<Progress>]) -> Lag {
 pub(crate) fn members(
     connections: &[&ConsumerConnection],
     reports: &BTreeMap<String, Option<ConsumerRunningInfo>>,
-) -> Vec<Member> {
+) -> Vec<ConsumerRow> {
     let clients = connections.iter().flat_map(|c| &c.connection_set);
-    let members: BTreeMap<&str, Member> = clients
+    let members: BTreeMap<&str, ConsumerRow> = clients
         .map(|client| {
             let report = reports.get(&client.client_id).and_then(Option::as_ref);
-            let member = Member {
+            let member = ConsumerRow {
                 client_id: client.client_id.clone(),
                 address: client.client_addr.clone(),
                 language: client.language.name().to_owned(),
@@ -197,7 +199,7 @@ pub(crate) fn members(
 
 /// Writes down who reads which queue.
 pub(crate) fn assign(
-    queues: &mut [Queue],
+    queues: &mut [QueueProgressRow],
     reports: &BTreeMap<String, Option<ConsumerRunningInfo>>,
 ) {
     for queue in queues {
@@ -214,7 +216,7 @@ pub(crate) fn assign(
 /// What a reset would do to one queue.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Step {
+pub(crate) struct OffsetResetRow {
     pub(crate) broker: String,
     pub(crate) queue_id: i32,
     /// `None` if the group has no offset yet.
@@ -230,13 +232,13 @@ pub(crate) struct Step {
 pub(crate) fn preview(
     targets: &BTreeMap<MessageQueue, i64>,
     current: &BTreeMap<MessageQueue, i64>,
-) -> Vec<Step> {
+) -> Vec<OffsetResetRow> {
     targets
         .iter()
         .map(|(queue, new)| {
             let current = current.get(queue).copied();
             let change = current.map_or(0, |current| new - current);
-            Step {
+            OffsetResetRow {
                 broker: queue.broker_name.clone(),
                 queue_id: queue.queue_id,
                 current,
@@ -256,7 +258,7 @@ mod tests {
 
     use super::*;
 
-    fn progress(offsets: &[(i64, i64)], wait: Option<i64>) -> Arc<Progress> {
+    fn progress(offsets: &[(i64, i64)], wait: Option<i64>) -> Arc<ConsumeProgress> {
         let queue = |id: usize| MessageQueue::new("T", "a", i32::try_from(id).unwrap());
         let table = offsets.iter().enumerate().map(|(id, (consumer, broker))| {
             let offset = OffsetWrapper {
@@ -266,7 +268,7 @@ mod tests {
             };
             (queue(id), offset)
         });
-        Arc::new(Progress {
+        Arc::new(ConsumeProgress {
             stats: ConsumeStats {
                 offset_table: table.collect(),
                 ..ConsumeStats::default()
@@ -277,11 +279,11 @@ mod tests {
 
     #[test]
     fn lag_in_messages_in_time_and_its_trend() {
-        let known = Known {
+        let known = Cached {
             value: Some(progress(&[(40, 100), (5, 5)], Some(7_000))),
             at_ms: 10_000,
             before: Some((0, progress(&[(0, 80), (5, 5)], None))),
-            ..Known::default()
+            ..Cached::default()
         };
         let found = lag(&[&known]);
         assert_eq!((found.lag, found.lag_ms), (Some(60), Some(7_000)));
@@ -297,7 +299,7 @@ mod tests {
         );
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
         // One broker is silent: the sum is unknown.
-        assert_eq!(lag(&[&known, &Known::default()]), Lag::default());
+        assert_eq!(lag(&[&known, &Cached::default()]), ConsumerLag::default());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use admin::{Admin, Error, Message};
+use admin::{AdminClient, AdminError, MessageExt};
 use futures::future::join_all;
 use protocol::body::MessageQueue;
 use protocol::compression::DecompressError;
@@ -11,10 +11,10 @@ use protocol::message::property;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use crate::answers::Missing;
+use crate::cache::MissingBrokers;
 
 /// Bytes of a body that a page shows.
-pub(crate) const SHOWN: usize = 64 * 1024;
+pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
 /// An indented JSON document may have this many times the length of the longest body that is shown. A longer one is shown
 /// as it was sent.
 const MAX_INDENTED: usize = 4;
@@ -29,9 +29,9 @@ pub(crate) const MAX_READ: usize = 10_000;
 /// Time that a search takes if nobody sees how far it is.
 const MAX_TIME: Duration = Duration::from_secs(5);
 /// Time that a search takes if somebody sees how far it is and can stop it.
-pub(crate) const MAX_SEEN_TIME: Duration = Duration::from_secs(60);
+pub(crate) const MAX_STREAMING_TIME: Duration = Duration::from_secs(60);
 /// Time between two reports of how far a search is.
-const TELL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Messages of one request, and of the first requests to all queues.
 const BATCH: i64 = 32;
 const FIRST_READ: i64 = 512;
@@ -39,7 +39,7 @@ const FIRST_READ: i64 = 512;
 /// A body as text.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Body {
+pub(crate) struct RenderedBody {
     /// `text`, `json`, `hex` or `unreadable`.
     pub(crate) form: &'static str,
     pub(crate) text: String,
@@ -53,17 +53,17 @@ pub(crate) struct Body {
 }
 
 /// `wanted`: a form, or nothing for the one that fits.
-pub(crate) fn body(message: &Message, wanted: &str, most: usize) -> Body {
+pub(crate) fn body(message: &MessageExt, wanted: &str, most: usize) -> RenderedBody {
     let compressed = message.sys_flag & protocol::message::sys_flag::COMPRESSED != 0;
-    let base = Body {
+    let base = RenderedBody {
         size: message.body.len(),
         compressed,
-        ..Body::default()
+        ..RenderedBody::default()
     };
     let content = match message.content(MAX_CONTENT) {
         Ok(content) => content,
         Err(why) => {
-            return Body {
+            return RenderedBody {
                 form: "unreadable",
                 binary: true,
                 text: match why {
@@ -80,7 +80,7 @@ pub(crate) fn body(message: &Message, wanted: &str, most: usize) -> Body {
     let text = std::str::from_utf8(&content).ok();
     let binary = text.is_none_or(|text| text.contains('\0'));
     let cut = content.len() > most;
-    let base = Body {
+    let base = RenderedBody {
         binary,
         cut,
         ..base
@@ -94,16 +94,18 @@ pub(crate) fn body(message: &Message, wanted: &str, most: usize) -> Body {
             };
             let json = wanted != "text" && content.len() <= most && is_json();
             let indented = json.then(|| indent(text, MAX_INDENTED * most)).flatten();
-            Body {
+            RenderedBody {
                 form: if json { "json" } else { "text" },
-                text: visible(&indented.unwrap_or_else(|| begin(text, most).to_owned())),
+                text: escape_control_chars(
+                    &indented.unwrap_or_else(|| begin(text, most).to_owned()),
+                ),
                 ..base
             }
         }
         _ => {
             // A line of hex is five times as long as its bytes.
             let most = most / 4;
-            Body {
+            RenderedBody {
                 form: "hex",
                 text: hex(&content[..content.len().min(most)]),
                 cut: content.len() > most,
@@ -118,7 +120,7 @@ fn begin(text: &str, most: usize) -> &str {
 }
 
 /// Makes control characters visible, and those that change the direction of text.
-fn visible(text: &str) -> String {
+fn escape_control_chars(text: &str) -> String {
     let shown = |c: char| match c {
         '\n' | '\t' => c,
         '\0'..='\x1f' => char::from_u32(0x2400 + u32::from(c)).unwrap_or('\u{fffd}'),
@@ -215,7 +217,7 @@ fn hex(bytes: &[u8]) -> String {
 /// A message in a list.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Row {
+pub(crate) struct MessageRow {
     pub(crate) topic: String,
     pub(crate) broker: String,
     pub(crate) queue_id: i32,
@@ -228,12 +230,12 @@ pub(crate) struct Row {
     pub(crate) reconsume_times: i32,
     /// For retries and dead letters: the topic that the message came from.
     pub(crate) origin: Option<String>,
-    pub(crate) preview: Body,
+    pub(crate) preview: RenderedBody,
 }
 
-pub(crate) fn row(broker: &str, message: &Message) -> Row {
+pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
     let get = |name: &str| message.properties.get(name).cloned();
-    Row {
+    MessageRow {
         topic: message.topic.clone(),
         broker: broker.to_owned(),
         queue_id: message.queue_id,
@@ -251,7 +253,7 @@ pub(crate) fn row(broker: &str, message: &Message) -> Row {
 
 /// What a search looks for.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct SearchCriteria {
     pub(crate) tag: String,
     /// A part of the body, or a property as `name=value`.
     pub(crate) text: String,
@@ -262,8 +264,8 @@ pub(crate) struct Wanted {
     pub(crate) skip: usize,
 }
 
-impl Wanted {
-    fn matches(&self, message: &Message) -> bool {
+impl SearchCriteria {
+    fn matches(&self, message: &MessageExt) -> bool {
         let get = |name: &str| message.properties.get(name).map(String::as_str);
         if !self.tag.is_empty() && get(property::TAGS) != Some(&self.tag) {
             return false;
@@ -284,8 +286,8 @@ impl Wanted {
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Found {
-    pub(crate) messages: Vec<Row>,
+pub(crate) struct SearchResults {
+    pub(crate) messages: Vec<MessageRow>,
     /// Messages that were read.
     pub(crate) read: usize,
     /// Why the search ended: `complete`, `full` (a page is full), `limit` or `time`.
@@ -293,28 +295,28 @@ pub(crate) struct Found {
     /// Where the search goes on: the last millisecond that counts, and messages of it to skip.
     pub(crate) next: Option<(i64, usize)>,
     #[serde(flatten)]
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingBrokers,
 }
 
 /// Reads one queue from its end to its beginning.
-struct Cursor {
+struct ReverseQueueCursor {
     address: String,
     queue: MessageQueue,
     first: i64,
     /// The offset after the next message that is not read yet.
     next: i64,
     /// The oldest comes first.
-    read: Vec<Message>,
+    read: Vec<MessageExt>,
 }
 
-impl Cursor {
+impl ReverseQueueCursor {
     async fn new(
-        admin: &Admin,
+        admin: &AdminClient,
         address: &str,
         queue: &MessageQueue,
-        wanted: &Wanted,
+        wanted: &SearchCriteria,
         batch: i64,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, AdminError> {
         let (topic, id) = (&queue.topic, queue.queue_id);
         let first = admin.min_offset(address, topic, id).await?;
         let first = match wanted.from_ms {
@@ -340,7 +342,7 @@ impl Cursor {
     }
 
     /// Reads the messages before the ones that were read last.
-    async fn fill(&mut self, admin: &Admin, batch: i64) -> Result<(), Error> {
+    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<(), AdminError> {
         while self.read.is_empty() && self.next > self.first {
             let begin = (self.next - batch).max(self.first);
             let mut at = begin;
@@ -377,31 +379,31 @@ impl Cursor {
 }
 
 /// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
-pub(crate) struct Search {
-    wanted: Wanted,
+pub(crate) struct MessageSearch {
+    wanted: SearchCriteria,
     /// Time after which it stops.
     most: Duration,
     began: Instant,
-    cursors: Vec<Cursor>,
+    cursors: Vec<ReverseQueueCursor>,
     /// When the message was stored that was read last, and how many of this millisecond were read.
     last: (i64, usize),
-    pub(crate) found: Found,
+    pub(crate) found: SearchResults,
 }
 
-impl Search {
+impl MessageSearch {
     /// Looks for the ends of the queues. `queues`: with the address of a broker.
     pub(crate) async fn begin(
-        admin: &Admin,
+        admin: &AdminClient,
         queues: &[(MessageQueue, String)],
-        wanted: Wanted,
+        wanted: SearchCriteria,
         most: Duration,
     ) -> Self {
         let began = Instant::now();
         let batch = (FIRST_READ / i64::try_from(queues.len().max(1)).unwrap_or(1)).clamp(4, BATCH);
         let opened = queues
             .iter()
-            .map(|(queue, address)| Cursor::new(admin, address, queue, &wanted, batch));
-        let mut found = Found::default();
+            .map(|(queue, address)| ReverseQueueCursor::new(admin, address, queue, &wanted, batch));
+        let mut found = SearchResults::default();
         let mut cursors = Vec::new();
         for ((queue, _), cursor) in queues.iter().zip(join_all(opened).await) {
             match cursor {
@@ -422,7 +424,7 @@ impl Search {
     }
 
     /// Reads on for a moment. Returns whether the search is not at its end.
-    pub(crate) async fn go_on(&mut self, admin: &Admin) -> bool {
+    pub(crate) async fn advance(&mut self, admin: &AdminClient) -> bool {
         let began = Instant::now();
         loop {
             if let Some(end) = self.step(admin).await {
@@ -433,17 +435,17 @@ impl Search {
                     "complete" if !all_answered => "silent",
                     end => end,
                 };
-                found.missing.tidy();
+                found.missing.sort_and_dedup();
                 return false;
             }
-            if began.elapsed() >= TELL {
+            if began.elapsed() >= PROGRESS_INTERVAL {
                 return true;
             }
         }
     }
 
     /// Looks at one message. Returns why the search ends, if it does.
-    async fn step(&mut self, admin: &Admin) -> Option<&'static str> {
+    async fn step(&mut self, admin: &AdminClient) -> Option<&'static str> {
         let newest = self
             .cursors
             .iter_mut()
@@ -486,35 +488,35 @@ impl Search {
 
 /// Searches to the end.
 pub(crate) async fn search(
-    admin: &Admin,
+    admin: &AdminClient,
     queues: &[(MessageQueue, String)],
-    wanted: Wanted,
-) -> Found {
-    let mut search = Search::begin(admin, queues, wanted, MAX_TIME).await;
-    while search.go_on(admin).await {}
+    wanted: SearchCriteria,
+) -> SearchResults {
+    let mut search = MessageSearch::begin(admin, queues, wanted, MAX_TIME).await;
+    while search.advance(admin).await {}
     search.found
 }
 
 /// One message, with everything that is known of it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Page {
+pub(crate) struct MessageDetailPage {
     #[serde(flatten)]
-    pub(crate) row: Row,
+    pub(crate) row: MessageRow,
     pub(crate) offset_id: String,
     pub(crate) physical_offset: i64,
     pub(crate) born_ms: i64,
     pub(crate) born_host: String,
     pub(crate) store_host: String,
     pub(crate) properties: BTreeMap<String, String>,
-    pub(crate) body: Body,
-    pub(crate) groups: Vec<Consumed>,
+    pub(crate) body: RenderedBody,
+    pub(crate) groups: Vec<MessageTrack>,
 }
 
 /// Whether a group has consumed the message.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Consumed {
+pub(crate) struct MessageTrack {
     pub(crate) group: String,
     /// A name of upstream's `TrackType`.
     pub(crate) state: &'static str,
@@ -526,9 +528,9 @@ mod tests {
 
     use super::*;
 
-    fn message(content: &[u8]) -> Message {
+    fn message(content: &[u8]) -> MessageExt {
         let host = SocketAddr::from(([127, 0, 0, 1], 1));
-        Message {
+        MessageExt {
             topic: "T".to_owned(),
             queue_id: 0,
             queue_offset: 0,
@@ -551,7 +553,7 @@ mod tests {
     #[test]
     fn numbers_in_json_stay_exact() {
         let text = r#"{"id":9007199254740993123456789,"e":[],"s":"a\",{","n":[1, 2.50]}"#;
-        let shown = body(&message(text.as_bytes()), "", SHOWN);
+        let shown = body(&message(text.as_bytes()), "", MAX_DISPLAY_BYTES);
         assert_eq!(shown.form, "json");
         assert_eq!(
             shown.text,
@@ -564,7 +566,7 @@ mod tests {
         // As deep as serde_json reads, with many short values at the end.
         let (depth, values) = (100, vec!["1"; 5_000].join(","));
         let text = format!("{}{values}{}", "[".repeat(depth), "]".repeat(depth));
-        let shown = body(&message(text.as_bytes()), "", SHOWN);
+        let shown = body(&message(text.as_bytes()), "", MAX_DISPLAY_BYTES);
         assert_eq!((shown.form, shown.text == text), ("json", true));
     }
 
@@ -575,16 +577,20 @@ mod tests {
             (long.form, long.cut, long.text.chars().count()),
             ("text", true, 50)
         );
-        let binary = body(&message(&[0xff, 0, b'a']), "", SHOWN);
+        let binary = body(&message(&[0xff, 0, b'a']), "", MAX_DISPLAY_BYTES);
         assert_eq!(
             (binary.form, binary.binary, binary.cut),
             ("hex", true, false)
         );
         assert!(binary.text.starts_with("00000000  ff 00 61 ") && binary.text.ends_with(" ··a\n"));
-        let odd = body(&message("a\u{1b}[31m\u{202e}b".as_bytes()), "", SHOWN);
+        let odd = body(
+            &message("a\u{1b}[31m\u{202e}b".as_bytes()),
+            "",
+            MAX_DISPLAY_BYTES,
+        );
         assert_eq!(odd.text, "a\u{241b}[31m\u{fffd}b");
         let mut damaged = message(b"no zlib");
         damaged.sys_flag = 1;
-        assert_eq!(body(&damaged, "", SHOWN).form, "unreadable");
+        assert_eq!(body(&damaged, "", MAX_DISPLAY_BYTES).form, "unreadable");
     }
 }

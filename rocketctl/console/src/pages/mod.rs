@@ -3,36 +3,36 @@
 
 pub(crate) mod clients;
 pub(crate) mod cluster;
+pub(crate) mod diagnosis;
 pub(crate) mod groups;
-pub(crate) mod held;
 pub(crate) mod messages;
-pub(crate) mod reasons;
+pub(crate) mod pending;
 pub(crate) mod topics;
 
 use admin::is_system_topic;
 use serde::Serialize;
 
-pub(crate) const RETRY: &str = "%RETRY%";
-pub(crate) const DEAD: &str = "%DLQ%";
+pub(crate) const RETRY_PREFIX: &str = "%RETRY%";
+pub(crate) const DLQ_PREFIX: &str = "%DLQ%";
 
 /// Rows of a list on one page. Figures are asked for only for these.
-pub(crate) const ROWS: usize = 20;
+pub(crate) const PAGE_SIZE: usize = 20;
 
 /// The kind of a topic, by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Kind {
+pub(crate) enum TopicKind {
     Normal,
     Retry,
     DeadLetters,
     System,
 }
 
-impl Kind {
+impl TopicKind {
     pub(crate) fn of(topic: &str) -> Self {
-        if topic.starts_with(RETRY) {
+        if topic.starts_with(RETRY_PREFIX) {
             Self::Retry
-        } else if topic.starts_with(DEAD) {
+        } else if topic.starts_with(DLQ_PREFIX) {
             Self::DeadLetters
         } else if is_system_topic(topic) {
             Self::System
@@ -45,7 +45,7 @@ impl Kind {
 /// A part of a long list.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Paged {
+pub(crate) struct Pagination {
     /// Beginning with 1.
     pub(crate) page: usize,
     pub(crate) pages: usize,
@@ -57,24 +57,28 @@ pub(crate) struct Paged {
 }
 
 /// The names that contain `search`, in any letter case, cut into pages.
-pub(crate) fn cut(names: impl Iterator<Item = String>, search: &str, page: usize) -> Paged {
+pub(crate) fn paginate(
+    names: impl Iterator<Item = String>,
+    search: &str,
+    page: usize,
+) -> Pagination {
     let wanted = search.trim().to_lowercase();
     let mut found: Vec<String> = names
         .filter(|name| name.to_lowercase().contains(&wanted))
         .collect();
     found.sort_by_cached_key(|name| (name.to_lowercase(), name.clone()));
     let total = found.len();
-    let pages = total.div_ceil(ROWS).max(1);
+    let pages = total.div_ceil(PAGE_SIZE).max(1);
     let page = page.clamp(1, pages);
-    Paged {
+    Pagination {
         page,
         pages,
         total,
         search: search.trim().to_owned(),
         names: found
             .into_iter()
-            .skip((page - 1) * ROWS)
-            .take(ROWS)
+            .skip((page - 1) * PAGE_SIZE)
+            .take(PAGE_SIZE)
             .collect(),
     }
 }
@@ -92,12 +96,12 @@ mod tests {
     #[test]
     fn a_long_list_is_cut_and_searched() {
         let names = || (0..2_000).map(|n| format!("Topic-{n:04}"));
-        let last = cut(names(), "", 999);
+        let last = paginate(names(), "", 999);
         assert_eq!((last.page, last.pages, last.total), (100, 100, 2_000));
         assert_eq!(last.names[19], "Topic-1999");
-        let found = cut(names(), " tOPIC-12 ", 5);
+        let found = paginate(names(), " tOPIC-12 ", 5);
         assert_eq!((found.total, found.names.len()), (100, 20));
-        let none = cut(names(), "x", 0);
+        let none = paginate(names(), "x", 0);
         assert_eq!((none.page, none.pages, none.total), (1, 1, 0));
     }
 

@@ -5,48 +5,48 @@ use std::collections::BTreeMap;
 use protocol::body::{MessageQueue, TopicConfig, TopicStatsTable};
 use serde::Serialize;
 
-use super::{Kind, Paged, rate};
-use crate::answers::{Known, Missing};
+use super::{Pagination, TopicKind, rate};
+use crate::cache::{Cached, MissingBrokers};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct List {
+pub(crate) struct TopicListPage {
     #[serde(flatten)]
-    pub(crate) paged: Paged,
+    pub(crate) paged: Pagination,
     pub(crate) kind: &'static str,
-    pub(crate) topics: Vec<Row>,
+    pub(crate) topics: Vec<TopicRow>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Row {
+pub(crate) struct TopicRow {
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: TopicKind,
     pub(crate) queues: usize,
     #[serde(flatten)]
-    pub(crate) sums: Sums,
+    pub(crate) sums: TopicTotals,
 }
 
 /// Sums over all queues; `None` if a broker has not answered.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Sums {
+pub(crate) struct TopicTotals {
     pub(crate) messages: Option<i64>,
     pub(crate) in_per_second: Option<f64>,
     pub(crate) last_message_ms: Option<i64>,
     #[serde(flatten)]
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingBrokers,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Topic {
+pub(crate) struct TopicDetailPage {
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: TopicKind,
     #[serde(flatten)]
-    pub(crate) sums: Sums,
-    pub(crate) brokers: Vec<OnBroker>,
-    pub(crate) queues: Vec<Queue>,
+    pub(crate) sums: TopicTotals,
+    pub(crate) brokers: Vec<TopicBrokerRow>,
+    pub(crate) queues: Vec<TopicQueueRow>,
     pub(crate) groups: Vec<String>,
     /// The group whose backlog is shown.
     pub(crate) group: Option<String>,
@@ -59,7 +59,7 @@ pub(crate) struct Topic {
 /// The settings of a topic on one broker.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct OnBroker {
+pub(crate) struct TopicBrokerRow {
     pub(crate) broker: String,
     pub(crate) address: Option<String>,
     pub(crate) read_queues: i32,
@@ -71,7 +71,7 @@ pub(crate) struct OnBroker {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Queue {
+pub(crate) struct TopicQueueRow {
     pub(crate) broker: String,
     pub(crate) id: i32,
     pub(crate) min_offset: i64,
@@ -91,9 +91,9 @@ const HOT_RATE: f64 = 1.0;
 
 /// The queues of a topic. `stats`: by broker name. `behind`: the backlog of the chosen group.
 pub(crate) fn queues(
-    stats: &BTreeMap<String, Known<TopicStatsTable>>,
+    stats: &BTreeMap<String, Cached<TopicStatsTable>>,
     behind: &BTreeMap<MessageQueue, i64>,
-) -> Vec<Queue> {
+) -> Vec<TopicQueueRow> {
     let mut queues = Vec::new();
     for known in stats.values() {
         let Some(now) = &known.value else { continue };
@@ -102,7 +102,7 @@ pub(crate) fn queues(
                 let offsets = table.offset_table.get(queue)?;
                 Some((*at, offsets.max_offset))
             });
-            queues.push(Queue {
+            queues.push(TopicQueueRow {
                 broker: queue.broker_name.clone(),
                 id: queue.queue_id,
                 min_offset: offsets.min_offset,
@@ -111,12 +111,13 @@ pub(crate) fn queues(
                 in_per_second: earlier
                     .and_then(|before| rate(before, (known.at_ms, offsets.max_offset))),
                 backlog: behind.get(queue).copied(),
-                ..Queue::default()
+                ..TopicQueueRow::default()
             });
         }
     }
-    let stored = |q: &Queue| (q.max_offset - q.min_offset) as f64;
-    let most = |figure: &dyn Fn(&Queue) -> f64| queues.iter().map(figure).fold(0.0, f64::max);
+    let stored = |q: &TopicQueueRow| (q.max_offset - q.min_offset) as f64;
+    let most =
+        |figure: &dyn Fn(&TopicQueueRow) -> f64| queues.iter().map(figure).fold(0.0, f64::max);
     let rates = most(&|q| q.in_per_second.unwrap_or(0.0));
     let backlogs = most(&|q| q.backlog.unwrap_or(0) as f64).max(SMALL_BACKLOG);
     let stores = most(&stored);
@@ -139,7 +140,7 @@ pub(crate) fn percent(value: f64, most: f64) -> u32 {
     (value / most * 100.0).clamp(1.0, 100.0).round() as u32
 }
 
-pub(crate) fn hot(queues: &[Queue]) -> Option<String> {
+pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
     let rates: Option<Vec<f64>> = queues.iter().map(|queue| queue.in_per_second).collect();
     let rates = rates.filter(|rates| rates.len() > 1)?;
     let average = rates.iter().sum::<f64>() / rates.len() as f64;
@@ -153,13 +154,14 @@ pub(crate) fn hot(queues: &[Queue]) -> Option<String> {
 /// `asked`: the brokers of the topic's route.
 pub(crate) fn sums<'a>(
     asked: impl Iterator<Item = &'a String>,
-    stats: &BTreeMap<String, Known<TopicStatsTable>>,
-) -> Sums {
-    let none = Known::default();
-    let missing = Missing::of(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
+    stats: &BTreeMap<String, Cached<TopicStatsTable>>,
+) -> TopicTotals {
+    let none = Cached::default();
+    let missing =
+        MissingBrokers::of(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
     let queues = queues(stats, &BTreeMap::new());
     let complete = missing.silent.is_empty();
-    Sums {
+    TopicTotals {
         messages: complete.then(|| queues.iter().map(|q| q.max_offset - q.min_offset).sum()),
         in_per_second: complete
             .then(|| queues.iter().map(|q| q.in_per_second).sum())
@@ -196,11 +198,11 @@ mod tests {
 
     #[test]
     fn a_hot_queue_is_named_and_silent_brokers_make_sums_unknown() {
-        let known = Known {
+        let known = Cached {
             value: Some(table(&[10, 10, 10, 1_000])),
             at_ms: 12_000,
             before: Some((2_000, table(&[0, 0, 0, 0]))),
-            ..Known::default()
+            ..Cached::default()
         };
         let stats = BTreeMap::from([("a".to_owned(), known)]);
         let queues = queues(

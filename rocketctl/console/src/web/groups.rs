@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin::{Admin, Error, is_system_group, reachable};
+use admin::{AdminClient, AdminError, is_system_group, select_broker_addr};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
@@ -10,41 +10,41 @@ use protocol::body::{ConsumerConnection, MessageQueue, TopicRouteData};
 use protocol::response_code::CONSUMER_NOT_ONLINE;
 use serde::Serialize;
 
-use super::change::{Change, Outcome, Results};
 use super::check_name;
-use super::text::Reader;
+use super::locale::DisplayLocale;
+use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
+use super::request_context::{PageError, RequestContext};
 use super::topics::{encoded, route};
-use super::visit::{Problem, Visit};
-use crate::answers::{CLOSE, LIST, Look, Missing, now_ms};
-use crate::pages::{RETRY, groups, reasons};
+use crate::cache::{CacheReader, DETAIL_TTL, LIST_TTL, MissingBrokers, now_ms};
+use crate::pages::{RETRY_PREFIX, diagnosis, groups};
 
 /// Members that are asked about themselves.
-const MAX_ASKED: usize = 32;
+const MAX_QUERIED_CONSUMERS: usize = 32;
 /// Topics whose newest messages are compared with what the group wants.
 const MAX_COMPARED: usize = 4;
 
-pub(super) async fn list(visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn list(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let (names, missing) = match look.groups().await {
         Ok(found) => found,
-        Err(why) => return Problem::offline(&why).show(&visit),
+        Err(why) => return PageError::offline(&why).show(&visit),
     };
     let all = !visit.get("all").is_empty();
     let names = names
         .into_iter()
         .filter(|name| all || !is_system_group(name));
-    let paged = visit.cut(names);
+    let paged = visit.paginate(names);
     let masters = look.masters().await.unwrap_or_default();
     let rows = paged.names.iter().map(async |name| {
         let progress = join_all(
             masters
                 .iter()
-                .map(|(_, address)| look.progress(address, name, LIST)),
+                .map(|(_, address)| look.progress(address, name, LIST_TTL)),
         );
         let members = join_all(
             masters
                 .iter()
-                .map(|(_, address)| look.members(address, name, LIST)),
+                .map(|(_, address)| look.members(address, name, LIST_TTL)),
         );
         let (progress, members) = futures::join!(progress, members);
         let connections: Option<Vec<_>> =
@@ -59,13 +59,13 @@ pub(super) async fn list(visit: Visit) -> Response {
                 .collect::<BTreeSet<_>>()
                 .len()
         });
-        groups::Row {
+        groups::GroupRow {
             name: name.clone(),
             members: clients,
             lag: groups::lag(&progress.iter().collect::<Vec<_>>()),
         }
     });
-    let page = groups::List {
+    let page = groups::GroupListPage {
         groups: join_all(rows).await,
         missing,
         paged,
@@ -73,19 +73,22 @@ pub(super) async fn list(visit: Visit) -> Response {
     visit.show("groups.html", &page)
 }
 
-async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
+async fn page(look: &CacheReader, name: &str) -> Result<groups::GroupDetailPage, PageError> {
     check_name(name)?;
-    let masters = look.masters().await.map_err(|why| Problem::offline(&why))?;
+    let masters = look
+        .masters()
+        .await
+        .map_err(|why| PageError::offline(&why))?;
     let each = masters.iter().map(async |(_, address)| {
         futures::join!(
-            look.progress(address, name, CLOSE),
-            look.members(address, name, CLOSE),
+            look.progress(address, name, DETAIL_TTL),
+            look.members(address, name, DETAIL_TTL),
             look.group_config(address, name),
         )
     });
     let answers = join_all(each).await;
     let each = masters.iter().zip(&answers);
-    let missing = Missing::of(each.map(|((broker, _), (progress, ..))| (broker, progress)));
+    let missing = MissingBrokers::of(each.map(|((broker, _), (progress, ..))| (broker, progress)));
     let configs: Vec<_> = masters
         .iter()
         .zip(&answers)
@@ -96,7 +99,7 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
     let progress: Vec<_> = answers.iter().map(|(progress, ..)| progress).collect();
     let mut queues = groups::queues(progress.iter().copied());
     if configs.is_empty() && queues.is_empty() && missing.silent.is_empty() {
-        return Err(Problem::not_found(format!(
+        return Err(PageError::not_found(format!(
             "No broker has the consumer group {name}."
         )));
     }
@@ -120,9 +123,12 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
     }
     let reports = clients
         .iter()
-        .take(MAX_ASKED)
+        .take(MAX_QUERIED_CONSUMERS)
         .map(async |(client, address)| {
-            let report = look.running(address, name, client).await.value;
+            let report = look
+                .consumer_running_info(address, name, client)
+                .await
+                .value;
             ((*client).clone(), report.map(|report| (*report).clone()))
         });
     let subscriptions: BTreeMap<_, _> = connections
@@ -131,7 +137,7 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
         .collect();
     let newest = subscriptions
         .values()
-        .filter(|wanted| !wanted.tags_set.is_empty() && !wanted.topic.starts_with(RETRY))
+        .filter(|wanted| !wanted.tags_set.is_empty() && !wanted.topic.starts_with(RETRY_PREFIX))
         .take(MAX_COMPARED)
         .map(async |wanted| {
             (
@@ -150,7 +156,7 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
     let disabled = configs.iter().filter(|(_, config)| !config.consume_enable);
     let disabled: Vec<String> = disabled.map(|(broker, _)| (*broker).clone()).collect();
     let subscriptions: Vec<_> = subscriptions.into_values().collect();
-    let findings = reasons::findings(&reasons::Evidence {
+    let findings = diagnosis::findings(&diagnosis::DiagnosisInput {
         now_ms: now_ms(),
         model: first.map(|connection| connection.message_model),
         members: known.then_some(&reports),
@@ -165,7 +171,7 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
         .iter()
         .map(|(_, connection)| *connection)
         .collect();
-    Ok(groups::Group {
+    Ok(groups::GroupDetailPage {
         name: name.to_owned(),
         trend: look.trend(name.to_owned(), lag.lag),
         lag,
@@ -182,7 +188,11 @@ async fn page(look: &Look, name: &str) -> Result<groups::Group, Problem> {
 }
 
 /// The tags of the newest messages in the queue with the most recent ones that the group knows.
-async fn newest_tags(look: &Look, topic: &str, queues: &[groups::Queue]) -> Vec<String> {
+async fn newest_tags(
+    look: &CacheReader,
+    topic: &str,
+    queues: &[groups::QueueProgressRow],
+) -> Vec<String> {
     let of_topic = queues.iter().filter(|queue| queue.queue.topic == topic);
     let Some(queue) = of_topic.max_by_key(|queue| queue.broker_offset) else {
         return Vec::new();
@@ -198,8 +208,8 @@ async fn newest_tags(look: &Look, topic: &str, queues: &[groups::Queue]) -> Vec<
     known.value.map(|tags| (*tags).clone()).unwrap_or_default()
 }
 
-pub(super) async fn one(Path(name): Path<String>, visit: Visit) -> Response {
-    match page(&visit.cluster.look(), &name).await {
+pub(super) async fn detail(Path(name): Path<String>, visit: RequestContext) -> Response {
+    match page(&visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("group.html", &page),
         Err(problem) => problem.show(&visit),
     }
@@ -207,14 +217,14 @@ pub(super) async fn one(Path(name): Path<String>, visit: Visit) -> Response {
 
 /// The place to which a group is reset.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Place {
+enum OffsetResetTarget {
     Start,
     End,
     Time(i64),
 }
 
-impl Place {
-    fn read(text: &str, reader: &Reader) -> Option<Self> {
+impl OffsetResetTarget {
+    fn read(text: &str, reader: &DisplayLocale) -> Option<Self> {
         match text {
             "start" => Some(Self::Start),
             "end" => Some(Self::End),
@@ -234,7 +244,7 @@ impl Place {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Preview {
+struct ResetPreviewPage {
     group: String,
     /// Topics that the group consumes.
     topics: Vec<String>,
@@ -242,7 +252,7 @@ struct Preview {
     to: String,
     /// The time that `to` means.
     to_ms: Option<i64>,
-    steps: Vec<groups::Step>,
+    steps: Vec<groups::OffsetResetRow>,
     skipped: i64,
     repeated: i64,
     online: bool,
@@ -250,14 +260,14 @@ struct Preview {
 
 /// The offsets of all queues of a topic at a place.
 async fn targets(
-    admin: &Admin,
+    admin: &AdminClient,
     route: &TopicRouteData,
     topic: &str,
-    place: Place,
-) -> Result<BTreeMap<MessageQueue, i64>, Error> {
+    place: OffsetResetTarget,
+) -> Result<BTreeMap<MessageQueue, i64>, AdminError> {
     let mut targets = BTreeMap::new();
     for data in &route.queue_datas {
-        let Some(address) = reachable(route, &data.broker_name) else {
+        let Some(address) = select_broker_addr(route, &data.broker_name) else {
             continue;
         };
         let stats = admin.topic_stats(&address, topic).await?;
@@ -267,9 +277,9 @@ async fn targets(
             .filter(|(queue, _)| queue.queue_id < data.read_queue_nums);
         let found = join_all(queues.map(async |(queue, offsets)| {
             let offset = match place {
-                Place::Start => offsets.min_offset,
-                Place::End => offsets.max_offset,
-                Place::Time(ms) => {
+                OffsetResetTarget::Start => offsets.min_offset,
+                OffsetResetTarget::End => offsets.max_offset,
+                OffsetResetTarget::Time(ms) => {
                     admin
                         .search_offset(&address, topic, queue.queue_id, ms)
                         .await?
@@ -277,20 +287,25 @@ async fn targets(
             };
             Ok((queue.clone(), offset))
         }));
-        targets.extend(found.await.into_iter().collect::<Result<Vec<_>, Error>>()?);
+        targets.extend(
+            found
+                .await
+                .into_iter()
+                .collect::<Result<Vec<_>, AdminError>>()?,
+        );
     }
     Ok(targets)
 }
 
 /// The offsets that the group has now.
 async fn current(
-    admin: &Admin,
+    admin: &AdminClient,
     group: &str,
     targets: &BTreeMap<MessageQueue, i64>,
     route: &TopicRouteData,
-) -> Result<BTreeMap<MessageQueue, i64>, Error> {
+) -> Result<BTreeMap<MessageQueue, i64>, AdminError> {
     let asked = targets.keys().map(async |queue| {
-        let Some(address) = reachable(route, &queue.broker_name) else {
+        let Some(address) = select_broker_addr(route, &queue.broker_name) else {
             return Ok(None);
         };
         let offset = admin
@@ -298,19 +313,19 @@ async fn current(
             .await?;
         Ok(offset.map(|offset| (queue.clone(), offset)))
     });
-    let found: Result<Vec<_>, Error> = join_all(asked).await.into_iter().collect();
+    let found: Result<Vec<_>, AdminError> = join_all(asked).await.into_iter().collect();
     Ok(found?.into_iter().flatten().collect())
 }
 
-pub(super) async fn before_reset(Path(group): Path<String>, visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let known = match page(&look, &group).await {
         Ok(known) => known,
         Err(problem) => return problem.show(&visit),
     };
     let topics = known.queues.iter().map(|queue| queue.queue.topic.clone());
     let topics: BTreeSet<String> = topics.collect();
-    let first = || topics.iter().find(|topic| !topic.starts_with(RETRY));
+    let first = || topics.iter().find(|topic| !topic.starts_with(RETRY_PREFIX));
     let topic = match visit.get("topic") {
         "" => first().cloned().unwrap_or_default(),
         chosen => chosen.to_owned(),
@@ -319,7 +334,7 @@ pub(super) async fn before_reset(Path(group): Path<String>, visit: Visit) -> Res
         "time" => visit.get("time"),
         to => to,
     };
-    let mut preview = Preview {
+    let mut preview = ResetPreviewPage {
         group: group.clone(),
         topics: topics.into_iter().collect(),
         topic: topic.clone(),
@@ -333,11 +348,11 @@ pub(super) async fn before_reset(Path(group): Path<String>, visit: Visit) -> Res
     if to.is_empty() || topic.is_empty() {
         return visit.show("reset.html", &preview);
     }
-    let Some(place) = Place::read(to, visit.reader()) else {
-        return Problem::no_time().show(&visit);
+    let Some(place) = OffsetResetTarget::read(to, visit.locale()) else {
+        return PageError::no_time().show(&visit);
     };
     // A relative time must not move between the preview and the reset.
-    if let Place::Time(ms) = place {
+    if let OffsetResetTarget::Time(ms) = place {
         preview.to = ms.to_string();
         preview.to_ms = Some(ms);
     }
@@ -349,7 +364,7 @@ pub(super) async fn before_reset(Path(group): Path<String>, visit: Visit) -> Res
     let steps = async {
         let targets = targets(admin, &route, &topic, place).await?;
         let current = current(admin, &group, &targets, &route).await?;
-        Ok::<_, Error>(groups::preview(&targets, &current))
+        Ok::<_, AdminError>(groups::preview(&targets, &current))
     };
     match steps.await {
         Ok(steps) => {
@@ -359,17 +374,17 @@ pub(super) async fn before_reset(Path(group): Path<String>, visit: Visit) -> Res
             visit.show("reset.html", &preview)
         }
         Err(error) => {
-            Problem::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string()).show(&visit)
+            PageError::new(axum::http::StatusCode::BAD_GATEWAY, error.to_string()).show(&visit)
         }
     }
 }
 
-pub(super) async fn reset(Path(group): Path<String>, change: Change) -> Response {
+pub(super) async fn reset(Path(group): Path<String>, change: MutationRequest) -> Response {
     let (topic, visit) = (change.get("topic"), &change.visit);
-    let Some(place) = Place::read(change.get("to"), visit.reader()) else {
-        return Problem::no_time().show(visit);
+    let Some(place) = OffsetResetTarget::read(change.get("to"), visit.locale()) else {
+        return PageError::no_time().show(visit);
     };
-    let look = visit.cluster.look();
+    let look = visit.cluster.reader();
     let route = match check_name(&group) {
         Ok(()) => route(&look, topic).await,
         Err(problem) => Err(problem),
@@ -381,7 +396,7 @@ pub(super) async fn reset(Path(group): Path<String>, change: Change) -> Response
     let admin = visit.cluster.admin();
     let mut results = Vec::new();
     for data in &route.queue_datas {
-        let Some(address) = reachable(&route, &data.broker_name) else {
+        let Some(address) = select_broker_addr(&route, &data.broker_name) else {
             continue;
         };
         let reset = admin
@@ -397,13 +412,13 @@ pub(super) async fn reset(Path(group): Path<String>, change: Change) -> Response
         match reset {
             Ok(offsets) => results.extend(offsets.into_iter().map(|(queue, offset)| {
                 let target = format!("{} {}", queue.broker_name, queue.queue_id);
-                Outcome::new(target, Ok::<_, Error>(offset.to_string()))
+                MutationOutcome::new(target, Ok::<_, AdminError>(offset.to_string()))
             })),
-            Err(error) => results.push(Outcome::new(&data.broker_name, Err(error))),
+            Err(error) => results.push(MutationOutcome::new(&data.broker_name, Err(error))),
         }
     }
-    visit.cluster.changed(&group);
-    change.results(&Results::new(
+    visit.cluster.invalidate(&group);
+    change.results(&MutationResultsPage::new(
         "Reset offsets",
         &group,
         format!("/groups/{}", encoded(&group)),
@@ -413,18 +428,18 @@ pub(super) async fn reset(Path(group): Path<String>, change: Change) -> Response
 
 /// Writes the offsets of a group that is offline.
 async fn write(
-    admin: &Admin,
+    admin: &AdminClient,
     route: &TopicRouteData,
     broker: &str,
     group: &str,
     topic: &str,
-    place: Place,
-) -> Result<BTreeMap<MessageQueue, i64>, Error> {
+    place: OffsetResetTarget,
+) -> Result<BTreeMap<MessageQueue, i64>, AdminError> {
     let mut only = route.clone();
     only.queue_datas.retain(|data| data.broker_name == broker);
     let targets = targets(admin, &only, topic, place).await?;
     for (queue, offset) in &targets {
-        if let Some(address) = reachable(route, broker) {
+        if let Some(address) = select_broker_addr(route, broker) {
             admin
                 .update_consumer_offset(&address, group, topic, queue.queue_id, *offset)
                 .await?;

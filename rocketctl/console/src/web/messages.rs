@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use admin::{Message, reachable, track_type};
+use admin::{MessageExt, select_broker_addr, track_type};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -15,12 +15,13 @@ use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteD
 use protocol::message::MessageId;
 use serde::Serialize;
 
-use super::change::Change;
+use super::mutation::MutationRequest;
+use super::request_context::{PageError, RequestContext, internal_error};
 use super::topics::route;
-use super::visit::{Problem, Visit, broken};
-use crate::answers::{LIST, Look, SEARCHES};
+use crate::cache::{CacheReader, LIST_TTL, SEARCHES};
 use crate::pages::messages::{
-    self, Consumed, Found, MAX_CONTENT, MAX_FOUND, MAX_SEEN_TIME, SHOWN, Wanted,
+    self, MAX_CONTENT, MAX_DISPLAY_BYTES, MAX_FOUND, MAX_STREAMING_TIME, MessageTrack,
+    SearchCriteria, SearchResults,
 };
 
 /// Fields of the form that a kept search has. A relative time such as -1h stays relative.
@@ -32,7 +33,7 @@ const MAX_GROUPS: usize = 50;
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Search {
+struct MessageSearchPage {
     topic: String,
     /// Whether something was searched for.
     done: bool,
@@ -42,7 +43,7 @@ struct Search {
     /// Searches that somebody has kept: names, and the parameters of this page.
     kept: BTreeMap<String, String>,
     #[serde(flatten)]
-    found: Found,
+    found: SearchResults,
 }
 
 /// All readable queues of a topic, with the address of a broker.
@@ -50,7 +51,7 @@ pub(super) fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, 
     let brokers = route
         .queue_datas
         .iter()
-        .filter_map(|data| Some((data, reachable(route, &data.broker_name)?)));
+        .filter_map(|data| Some((data, select_broker_addr(route, &data.broker_name)?)));
     brokers
         .flat_map(|(data, address)| {
             // Queues that producers no longer write to may still have messages.
@@ -67,20 +68,20 @@ pub(super) fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, 
 
 /// Reads the newest messages as the parameters of the page say.
 pub(super) async fn find(
-    visit: &Visit,
+    visit: &RequestContext,
     route: &TopicRouteData,
     topic: &str,
-) -> Result<Found, Problem> {
-    let wanted = wanted(visit)?;
+) -> Result<SearchResults, PageError> {
+    let wanted = search_criteria(visit)?;
     Ok(messages::search(visit.cluster.admin(), &queues(route, topic), wanted).await)
 }
 
-fn wanted(visit: &Visit) -> Result<Wanted, Problem> {
+fn search_criteria(visit: &RequestContext) -> Result<SearchCriteria, PageError> {
     let time = |name: &str, otherwise: i64| match visit.get(name) {
         "" => Ok(otherwise),
-        text => visit.reader().parse(text).ok_or_else(Problem::no_time),
+        text => visit.locale().parse(text).ok_or_else(PageError::no_time),
     };
-    Ok(Wanted {
+    Ok(SearchCriteria {
         tag: visit.get("tag").to_owned(),
         text: visit.get("text").to_owned(),
         from_ms: time("from", 0)?,
@@ -91,33 +92,33 @@ fn wanted(visit: &Visit) -> Result<Wanted, Problem> {
     })
 }
 
-pub(super) async fn search(visit: Visit) -> Response {
+pub(super) async fn search(visit: RequestContext) -> Response {
     let topic = visit.get("topic").to_owned();
-    let kept = visit.cluster.look().searches().await.value;
+    let kept = visit.cluster.reader().saved_searches().await.value;
     let kept = kept.map(|kept| BTreeMap::clone(&kept)).unwrap_or_default();
     if topic.is_empty() {
-        let page = Search {
+        let page = MessageSearchPage {
             kept,
-            ..Search::default()
+            ..MessageSearchPage::default()
         };
         return visit.show("messages.html", &page);
     }
-    let route = match route(&visit.cluster.look(), &topic).await {
+    let route = match route(&visit.cluster.reader(), &topic).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&visit),
     };
     let found = match visit.get("id") {
         "" if !visit.is_json() => {
-            return match wanted(&visit) {
+            return match search_criteria(&visit) {
                 Ok(wanted) => {
-                    let page = Search {
+                    let page = MessageSearchPage {
                         streams: true,
                         done: true,
                         topic,
                         kept,
-                        found: Found::default(),
+                        found: SearchResults::default(),
                     };
-                    as_they_come(visit, &route, page, wanted)
+                    stream_results(visit, &route, page, wanted)
                 }
                 Err(problem) => problem.show(&visit),
             };
@@ -128,7 +129,7 @@ pub(super) async fn search(visit: Visit) -> Response {
     match found {
         Ok(found) => visit.show(
             "messages.html",
-            &Search {
+            &MessageSearchPage {
                 topic,
                 done: true,
                 kept,
@@ -141,11 +142,11 @@ pub(super) async fn search(visit: Visit) -> Response {
 }
 
 /// Keeps the search of this page for all users under a name, or forgets the one with this name.
-pub(super) async fn keep(change: Change) -> Response {
+pub(super) async fn save_search(change: MutationRequest) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
         let why = "A name has 1 to 64 characters.";
-        return Problem::bad_request(why).show(&change.visit);
+        return PageError::bad_request(why).show(&change.visit);
     }
     let admin = change.visit.cluster.admin();
     let query: BTreeMap<_, _> = SEARCH_FIELDS
@@ -161,22 +162,27 @@ pub(super) async fn keep(change: Change) -> Response {
     } else {
         admin.delete_kv(SEARCHES, name).await
     };
-    change.visit.cluster.changed("");
+    change.visit.cluster.invalidate("");
     match done {
-        Ok(()) => change.visit.go(change.get("back")),
-        Err(error) => Problem::offline(&error.to_string()).show(&change.visit),
+        Ok(()) => change.visit.redirect(change.get("back")),
+        Err(error) => PageError::offline(&error.to_string()).show(&change.visit),
     }
 }
 
 /// Sends the page while the search goes on: its beginning, then the messages as they are found with the number of those
 /// that were read, and its end. When the browser stops loading, the search is dropped.
-fn as_they_come(visit: Visit, route: &TopicRouteData, page: Search, wanted: Wanted) -> Response {
+fn stream_results(
+    visit: RequestContext,
+    route: &TopicRouteData,
+    page: MessageSearchPage,
+    wanted: SearchCriteria,
+) -> Response {
     let begin = match visit.render("messages.html", &page) {
         Ok(text) => text.split(MORE).next().unwrap_or_default().to_owned(),
-        Err(error) => return broken(&error),
+        Err(error) => return internal_error(&error),
     };
     let headers = visit.headers();
-    let running = Running {
+    let running = StreamingSearch {
         queues: queues(route, &page.topic),
         wanted,
         search: None,
@@ -194,40 +200,41 @@ fn as_they_come(visit: Visit, route: &TopicRouteData, page: Search, wanted: Want
 const MORE: &str = "<!-- more -->";
 
 /// A search whose page is being sent.
-struct Running {
-    visit: Visit,
-    page: Search,
+struct StreamingSearch {
+    visit: RequestContext,
+    page: MessageSearchPage,
     queues: Vec<(MessageQueue, String)>,
-    wanted: Wanted,
-    search: Option<messages::Search>,
+    wanted: SearchCriteria,
+    search: Option<messages::MessageSearch>,
     /// Messages that were sent.
     sent: usize,
 }
 
 /// What was found since the last part of the page.
 #[derive(Serialize)]
-struct News<'a> {
-    messages: &'a [messages::Row],
+struct SearchUpdate<'a> {
+    messages: &'a [messages::MessageRow],
     read: usize,
     ends: bool,
 }
 
-impl Running {
+impl StreamingSearch {
     /// The next part of the page, and the search if it goes on.
     async fn next(mut self) -> (String, Option<Self>) {
         let admin = self.visit.cluster.admin();
         let ends = match &mut self.search {
-            Some(search) => !search.go_on(admin).await,
+            Some(search) => !search.advance(admin).await,
             None => {
                 let wanted = self.wanted.clone();
-                let begun = messages::Search::begin(admin, &self.queues, wanted, MAX_SEEN_TIME);
+                let begun =
+                    messages::MessageSearch::begin(admin, &self.queues, wanted, MAX_STREAMING_TIME);
                 self.search = Some(begun.await);
                 false
             }
         };
         let found = self.search.as_ref().map(|search| &search.found);
         let messages = found.map_or(&[][..], |found| &found.messages);
-        let news = News {
+        let news = SearchUpdate {
             messages: messages.get(self.sent..).unwrap_or_default(),
             read: found.map_or(0, |found| found.read),
             ends,
@@ -257,12 +264,17 @@ impl Running {
 }
 
 /// Messages with this unique id, offset id or key.
-async fn by_id(visit: &Visit, route: &TopicRouteData, topic: &str, id: &str) -> Found {
+async fn by_id(
+    visit: &RequestContext,
+    route: &TopicRouteData,
+    topic: &str,
+    id: &str,
+) -> SearchResults {
     let admin = visit.cluster.admin();
     let most = i32::try_from(MAX_FOUND).unwrap_or(i32::MAX);
     let asked = route.broker_datas.iter().map(async |broker| {
         let name = broker.broker_name.clone();
-        let Some(address) = reachable(route, &name) else {
+        let Some(address) = select_broker_addr(route, &name) else {
             return (name, Err(false));
         };
         let all = (0, i64::MAX);
@@ -296,9 +308,9 @@ async fn by_id(visit: &Visit, route: &TopicRouteData, topic: &str, id: &str) -> 
         };
         (name, found)
     });
-    let mut result = Found {
+    let mut result = SearchResults {
         end: "complete",
-        ..Found::default()
+        ..SearchResults::default()
     };
     for (broker, found) in join_all(asked).await {
         match found {
@@ -326,50 +338,50 @@ async fn by_id(visit: &Visit, route: &TopicRouteData, topic: &str, id: &str) -> 
     result
 }
 
-type Place = Path<(String, String, i32, i64)>;
+type MessagePath = Path<(String, String, i32, i64)>;
 
 /// The message at a place in a queue.
 pub(super) async fn read(
-    visit: &Visit,
-    look: &Look,
+    visit: &RequestContext,
+    look: &CacheReader,
     (topic, broker, queue, offset): &(String, String, i32, i64),
-) -> Result<(TopicRouteData, Message), Problem> {
+) -> Result<(TopicRouteData, MessageExt), PageError> {
     let route = route(look, topic).await?;
-    let address = reachable(&route, broker)
-        .ok_or_else(|| Problem::not_found(format!("{topic} is not on a broker {broker}.")))?;
+    let address = select_broker_addr(&route, broker)
+        .ok_or_else(|| PageError::not_found(format!("{topic} is not on a broker {broker}.")))?;
     let pulled = visit
         .cluster
         .admin()
         .pull(&address, topic, *queue, *offset, 1)
         .await;
     let (found, _) =
-        pulled.map_err(|error| Problem::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+        pulled.map_err(|error| PageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     let message = found
         .into_iter()
         .find(|message| message.queue_offset == *offset);
     let message = message.ok_or_else(|| {
-        Problem::not_found(
+        PageError::not_found(
             "There is no such message. It may be deleted, as it was older than the retention time.",
         )
     })?;
     Ok((route, message))
 }
 
-pub(super) async fn one(Path(place): Place, visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn detail(Path(place): MessagePath, visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let (route, message) = match read(&visit, &look, &place).await {
         Ok(found) => found,
         Err(problem) => return problem.show(&visit),
     };
     let broker = &place.1;
-    let address = reachable(&route, broker).unwrap_or_default();
+    let address = select_broker_addr(&route, broker).unwrap_or_default();
     let groups = look.groups_of(&message.topic).await;
     let groups = groups.iter().take(MAX_GROUPS).map(async |group| {
         let (members, progress) = futures::join!(
-            look.members(&address, group, LIST),
-            look.progress(&address, group, LIST)
+            look.members(&address, group, LIST_TTL),
+            look.progress(&address, group, LIST_TTL)
         );
-        Consumed {
+        MessageTrack {
             group: group.clone(),
             state: state(
                 &message,
@@ -379,7 +391,7 @@ pub(super) async fn one(Path(place): Place, visit: Visit) -> Response {
             ),
         }
     });
-    let page = messages::Page {
+    let page = messages::MessageDetailPage {
         groups: join_all(groups).await,
         row: messages::row(broker, &message),
         offset_id: message.msg_id.clone(),
@@ -387,14 +399,14 @@ pub(super) async fn one(Path(place): Place, visit: Visit) -> Response {
         born_ms: message.born_timestamp,
         born_host: message.born_host.to_string(),
         store_host: message.store_host.to_string(),
-        body: messages::body(&message, visit.get("form"), SHOWN),
+        body: messages::body(&message, visit.get("form"), MAX_DISPLAY_BYTES),
         properties: message.properties,
     };
     visit.show("message.html", &page)
 }
 
 fn state(
-    message: &Message,
+    message: &MessageExt,
     broker: &str,
     members: Option<&Option<ConsumerConnection>>,
     stats: Option<&ConsumeStats>,
@@ -420,8 +432,8 @@ fn state(
 }
 
 /// The whole body as a file.
-pub(super) async fn content(Path(place): Place, visit: Visit) -> Response {
-    let message = match read(&visit, &visit.cluster.look(), &place).await {
+pub(super) async fn content(Path(place): MessagePath, visit: RequestContext) -> Response {
+    let message = match read(&visit, &visit.cluster.reader(), &place).await {
         Ok((_, message)) => message,
         Err(problem) => return problem.show(&visit),
     };
@@ -442,32 +454,32 @@ pub(super) async fn content(Path(place): Place, visit: Visit) -> Response {
 mod tests {
     use std::sync::Arc;
 
-    use admin::Admin;
+    use admin::AdminClient;
     use axum::body::to_bytes;
     use axum::extract::FromRequestParts;
     use axum::http::Request;
     use remoting::{ClientConfig, RemotingClient};
 
-    use super::super::sign_in::Sessions;
-    use super::super::visit::Templates;
-    use super::super::{App, Settings};
+    use super::super::request_context::Templates;
+    use super::super::sign_in::SessionStore;
+    use super::super::{AppState, ConsoleSettings};
     use super::*;
-    use crate::answers::Cluster;
-    use crate::pages::held;
+    use crate::cache::ClusterCache;
+    use crate::pages::pending;
 
-    async fn visit(address: &str) -> Visit {
-        let admin = Admin::new(RemotingClient::new(ClientConfig::default()), "");
-        let app = Arc::new(App {
-            cluster: Arc::new(Cluster::new(admin)),
-            settings: Settings::default(),
+    async fn visit(address: &str) -> RequestContext {
+        let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
+        let app = Arc::new(AppState {
+            cluster: Arc::new(ClusterCache::new(admin)),
+            settings: ConsoleSettings::default(),
             templates: Templates::new(),
             token: String::new(),
             local: true,
-            sessions: Sessions::default(),
-            by_proxy: super::super::proxy::Named::default(),
+            sessions: SessionStore::default(),
+            by_proxy: super::super::proxy::ProxyUserCache::default(),
         });
         let request = Request::get(address).body(()).unwrap();
-        let Ok(visit) = Visit::from_request_parts(&mut request.into_parts().0, &app).await;
+        let Ok(visit) = RequestContext::from_request_parts(&mut request.into_parts().0, &app).await;
         visit
     }
 
@@ -478,7 +490,9 @@ mod tests {
             ("b-0".to_owned(), Err(false)),
             ("b-1".to_owned(), Err(true)),
         ];
-        let page = visit.render("waiting.html", &held::page(&brokers)).unwrap();
+        let page = visit
+            .render("waiting.html", &pending::page(&brokers))
+            .unwrap();
         assert!(page.contains("No answer from b-0."), "{page}");
         assert!(page.contains("Refused by b-1."), "{page}");
         assert!(
@@ -492,15 +506,15 @@ mod tests {
     #[tokio::test]
     async fn a_page_that_is_sent_in_parts_is_whole() {
         let visit = visit("/messages?topic=orders").await;
-        let wanted = wanted(&visit).unwrap_or_default();
+        let wanted = search_criteria(&visit).unwrap_or_default();
         let route = TopicRouteData::default();
-        let page = Search {
+        let page = MessageSearchPage {
             streams: true,
             done: true,
             topic: "orders".to_owned(),
-            ..Search::default()
+            ..MessageSearchPage::default()
         };
-        let answer = as_they_come(visit, &route, page, wanted);
+        let answer = stream_results(visit, &route, page, wanted);
         let page = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
         let page = String::from_utf8(page.to_vec()).unwrap();
         let parts = [

@@ -1,16 +1,16 @@
-//! The web server. [`visit`] knows what a browser wants, [`sign_in`] who uses it, [`change`] checks requests that change
-//! something, and [`text`] has languages, numbers and times. The other modules have the pages.
+//! The web server. [`request_context`] knows what a browser wants, [`sign_in`] who uses it, [`change`] checks requests that change
+//! something, and [`locale`] has languages, numbers and times. The other modules have the pages.
 
-mod change;
+mod dead_letters;
 mod groups;
-mod letters;
+mod locale;
 mod messages;
+mod mutation;
 mod overview;
 mod proxy;
+mod request_context;
 mod sign_in;
-mod text;
 mod topics;
-mod visit;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -18,7 +18,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use admin::{Admin, is_valid_name};
+use admin::{AdminClient, is_valid_name};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::{
@@ -31,59 +31,59 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 
-pub use self::proxy::{HeaderName, IpNet, Proxy, network};
-use self::sign_in::Sessions;
-use self::visit::{AsJson, Prefix, Problem, Templates};
-use crate::answers::Cluster;
+pub use self::proxy::{AuthProxy, HeaderName, IpNet, network};
+use self::request_context::{JsonRequested, PageError, PathPrefix, Templates};
+use self::sign_in::SessionStore;
+use crate::cache::ClusterCache;
 
 /// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its dashboard.
 pub const DEFAULT_PORT: u16 = 8090;
 
 /// What the console may do.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct ConsoleSettings {
     /// Whether pages may change the cluster. Otherwise they only show it.
     pub allow_changes: bool,
     /// Whether everybody has to sign in with a user of the brokers. Brokers then decide what a page shows and does.
     pub sign_in: bool,
     /// With `sign_in`: a proxy that says who has signed in there.
-    pub proxy: Option<Proxy>,
+    pub proxy: Option<AuthProxy>,
     /// Names under which browsers reach a console that listens on a loopback address, besides `localhost`.
     pub hosts: BTreeSet<String>,
     /// The path below which a proxy serves the console, such as `/console`, for proxies that do not send
-    /// `X-Forwarded-Prefix`. Empty: the root. See [`is_path`].
+    /// `X-Forwarded-Prefix`. Empty: the root. See [`is_valid_base_path`].
     pub path: String,
 }
 
-struct App {
-    cluster: Arc<Cluster>,
-    settings: Settings,
+struct AppState {
+    cluster: Arc<ClusterCache>,
+    settings: ConsoleSettings,
     templates: Templates,
     /// Only pages of this process know it, so other sites cannot send forms.
     token: String,
     /// Whether only this computer reaches the console.
     local: bool,
-    sessions: Sessions,
-    by_proxy: proxy::Named,
+    sessions: SessionStore,
+    by_proxy: proxy::ProxyUserCache,
 }
 
 /// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is that of each
 /// question.
 pub async fn serve(
     listener: TcpListener,
-    admin: Admin,
-    settings: Settings,
+    admin: AdminClient,
+    settings: ConsoleSettings,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
-    let app = Arc::new(App {
-        cluster: Arc::new(Cluster::new(admin)),
+    let app = Arc::new(AppState {
+        cluster: Arc::new(ClusterCache::new(admin)),
         settings,
         templates: Templates::new(),
         token: token()?,
         local: address.ip().is_loopback(),
-        sessions: Sessions::default(),
-        by_proxy: proxy::Named::default(),
+        sessions: SessionStore::default(),
+        by_proxy: proxy::ProxyUserCache::default(),
     });
     let server = axum::serve(
         listener,
@@ -102,53 +102,59 @@ fn token() -> io::Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn router(app: Arc<App>) -> Router {
+fn router(app: Arc<AppState>) -> Router {
     let pages = Router::new()
         .route("/", get(overview::cluster))
         .route("/clients", get(overview::clients))
         .route("/waiting", get(overview::waiting))
         .route("/topics", get(topics::list).post(topics::create))
-        .route("/topics/{topic}", get(topics::one))
+        .route("/topics/{topic}", get(topics::detail))
         .route(
             "/topics/{topic}/delete",
-            get(topics::before_delete).post(topics::delete),
+            get(topics::preview_delete).post(topics::delete),
         )
         .route("/topics/{topic}/settings", post(topics::change))
         .route("/topics/{topic}/send", post(topics::send))
         .route("/groups", get(groups::list))
-        .route("/groups/{group}", get(groups::one))
+        .route("/groups/{group}", get(groups::detail))
         .route(
             "/groups/{group}/reset",
-            get(groups::before_reset).post(groups::reset),
+            get(groups::preview_reset).post(groups::reset),
         )
-        .route("/messages", get(messages::search).post(messages::keep))
+        .route(
+            "/messages",
+            get(messages::search).post(messages::save_search),
+        )
         .route(
             "/messages/{topic}/{broker}/{queue}/{offset}",
-            get(messages::one),
+            get(messages::detail),
         )
         .route(
             "/messages/{topic}/{broker}/{queue}/{offset}/body",
             get(messages::content),
         )
-        .route("/letters", get(letters::list))
-        .route("/letters/{group}", get(letters::one).post(letters::resend))
-        .fallback(visit::no_page)
+        .route("/letters", get(dead_letters::list))
+        .route(
+            "/letters/{group}",
+            get(dead_letters::detail).post(dead_letters::resend),
+        )
+        .fallback(request_context::not_found_page)
         .layer(map_request_with_state(app.clone(), sign_in::check))
-        .route("/sign-in", get(sign_in::page).post(sign_in::enter))
-        .route("/sign-out", post(sign_in::leave))
+        .route("/sign-in", get(sign_in::page).post(sign_in::log_in))
+        .route("/sign-out", post(sign_in::log_out))
         .route("/assets/{name}", get(asset))
         .route("/livez", get(async || "ok\n"))
         .with_state(app.clone());
     // The outer router changes paths before the inner one looks at them.
     Router::new()
         .fallback_service(pages)
-        .layer(map_request_with_state(app, arrive))
-        .layer(map_response(protect))
+        .layer(map_request_with_state(app, normalize_request))
+        .layer(map_response(add_security_headers))
 }
 
 /// Checks the host name, and takes the prefix and `.json` off the path.
-async fn arrive(
-    app: axum::extract::State<Arc<App>>,
+async fn normalize_request(
+    app: axum::extract::State<Arc<AppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     let header = |name: HeaderName| request.headers().get(name)?.to_str().ok();
@@ -160,7 +166,7 @@ async fn arrive(
     let prefix = header(HeaderName::from_static("x-forwarded-prefix"));
     let prefix = prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
     let prefix = prefix
-        .filter(|prefix| is_path(prefix))
+        .filter(|prefix| is_valid_base_path(prefix))
         .unwrap_or_else(|| app.settings.path.clone());
     let path = request.uri().path();
     // Some proxies leave the prefix in the path.
@@ -182,13 +188,13 @@ async fn arrive(
         .parse()
         .map_err(|_| StatusCode::BAD_REQUEST.into_response())?;
     *request.uri_mut() = uri;
-    request.extensions_mut().insert(Prefix(prefix));
-    request.extensions_mut().insert(AsJson(json));
+    request.extensions_mut().insert(PathPrefix(prefix));
+    request.extensions_mut().insert(JsonRequested(json));
     Ok(request)
 }
 
 /// Whether the console can be served below this path. It becomes a part of all links, so it must be a plain one.
-pub fn is_path(text: &str) -> bool {
+pub fn is_valid_base_path(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/-_.~".contains(c);
     text.starts_with('/') && !text.contains("//") && text.chars().all(plain)
 }
@@ -207,7 +213,7 @@ fn is_local(host: &str, known: &BTreeSet<String>) -> bool {
 }
 
 /// Headers of all answers: nothing but the console's own files is loaded, and no other site shows its pages in a frame.
-async fn protect(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
     let headers = response.headers_mut();
     for (name, value) in [
@@ -245,11 +251,11 @@ async fn asset(axum::extract::Path(name): axum::extract::Path<String>) -> Respon
     (headers, current(&format!("assets/{name}"), bytes)).into_response()
 }
 
-fn check_name(name: &str) -> Result<(), Problem> {
+fn check_name(name: &str) -> Result<(), PageError> {
     if is_valid_name(name) {
         return Ok(());
     }
-    Err(Problem::bad_request(
+    Err(PageError::bad_request(
         "A name has 1 to 127 letters, digits, '-', '_', '%' or '|'.",
     ))
 }
@@ -273,6 +279,10 @@ mod tests {
         for host in ["", "evil.example:8090", "localhost.evil.example"] {
             assert!(!is_local(host, &known), "{host}");
         }
-        assert!(is_path("/a/mq-1") && !is_path("//evil.example") && !is_path("/\"><script>"));
+        assert!(
+            is_valid_base_path("/a/mq-1")
+                && !is_valid_base_path("//evil.example")
+                && !is_valid_base_path("/\"><script>")
+        );
     }
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use futures::future::join_all;
 
-use super::visit::{Problem, Visit};
-use crate::answers::Missing;
-use crate::pages::{self, clients, held};
+use super::request_context::{PageError, RequestContext};
+use crate::cache::MissingBrokers;
+use crate::pages::{self, clients, pending};
 
-pub(super) async fn cluster(visit: Visit) -> Response {
-    let look = visit.cluster.look();
-    let known = look.table().await;
+pub(super) async fn cluster(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
+    let known = look.cluster_info().await;
     let Some(table) = known.value else {
-        return Problem::offline(&known.failure.unwrap_or_default()).show(&visit);
+        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
     let groups = table.broker_addr_table.values();
     let addresses: Vec<_> = groups
@@ -27,11 +27,11 @@ pub(super) async fn cluster(visit: Visit) -> Response {
     visit.show("cluster.html", &pages::cluster::page(&table, &reports))
 }
 
-pub(super) async fn clients(visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn clients(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let masters = match look.masters().await {
         Ok(masters) => masters,
-        Err(why) => return Problem::offline(&why).show(&visit),
+        Err(why) => return PageError::offline(&why).show(&visit),
     };
     let asked = masters.iter().map(async |(broker, address)| {
         let known = look.producers(address, masters.len()).await;
@@ -43,28 +43,31 @@ pub(super) async fn clients(visit: Visit) -> Response {
         .filter_map(|(broker, known)| Some((broker.clone(), known.value.as_deref()?)))
         .collect();
     let mut producers = clients::producers(&answered);
-    let paged = visit.cut(producers.keys().cloned());
+    let paged = visit.paginate(producers.keys().cloned());
     let groups = paged.names.iter().map(|name| clients::ProducerGroup {
         producers: producers.remove(name).unwrap_or_default(),
         name: name.clone(),
     });
-    let page = clients::Page {
+    let page = clients::ProducersPage {
         groups: groups.collect(),
-        missing: Missing::of(known.iter().map(|(broker, known)| (broker, known))),
+        missing: MissingBrokers::of(known.iter().map(|(broker, known)| (broker, known))),
         paged,
     };
     visit.show("clients.html", &page)
 }
 
-pub(super) async fn waiting(visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn waiting(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let masters = match look.masters().await {
         Ok(masters) => masters,
-        Err(why) => return Problem::offline(&why).show(&visit),
+        Err(why) => return PageError::offline(&why).show(&visit),
     };
     let brokers = masters.len();
     let asked = masters.iter().map(|(_, address)| {
-        futures::future::join(look.report(address, brokers), look.held(address, brokers))
+        futures::future::join(
+            look.report(address, brokers),
+            look.pending_messages(address, brokers),
+        )
     });
     let known = join_all(asked).await;
     let answers = masters.into_iter().zip(&known).map(|((name, _), known)| {
@@ -72,5 +75,5 @@ pub(super) async fn waiting(visit: Visit) -> Response {
         let refused = known.0.refused || known.1.refused;
         (name, answers.ok_or(refused))
     });
-    visit.show("waiting.html", &held::page(&answers.collect::<Vec<_>>()))
+    visit.show("waiting.html", &pending::page(&answers.collect::<Vec<_>>()))
 }

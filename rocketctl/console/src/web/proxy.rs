@@ -14,25 +14,25 @@ pub use ipnet::IpNet;
 use parking_lot::Mutex;
 use remoting::Credentials;
 
-use super::App;
-use super::sign_in::{Viewer, credentials};
-use super::visit::Problem;
+use super::AppState;
+use super::request_context::PageError;
+use super::sign_in::{UserContext, credentials};
 
 /// After this time the brokers are asked again, because the user may have another password, or be gone.
-const FRESH: Duration = Duration::from_secs(60);
+const USER_TTL: Duration = Duration::from_secs(60);
 /// When there are more users, all are forgotten.
 const MAX_USERS: usize = 1_000;
 
 /// A proxy that says who has signed in.
 #[derive(Clone, Debug)]
-pub struct Proxy {
+pub struct AuthProxy {
     /// The header with the name, such as `X-Forwarded-User`.
     pub header: HeaderName,
     /// The addresses from which this header counts.
     pub addresses: Vec<IpNet>,
 }
 
-impl Proxy {
+impl AuthProxy {
     /// Without addresses, the proxy runs on this computer or in this pod.
     pub fn new(header: HeaderName, mut addresses: Vec<IpNet>) -> Self {
         if addresses.is_empty() {
@@ -53,7 +53,7 @@ pub fn network(text: &str) -> Result<IpNet, String> {
 }
 
 /// The user whom the proxy names, if the request came from it.
-pub(super) fn user(app: &App, request: &Request) -> Option<String> {
+pub(super) fn user(app: &AppState, request: &Request) -> Option<String> {
     let proxy = app.settings.proxy.as_ref()?;
     let ConnectInfo(peer) = request.extensions().get::<ConnectInfo<SocketAddr>>()?;
     let ip = peer.ip().to_canonical();
@@ -69,20 +69,24 @@ pub(super) fn user(app: &App, request: &Request) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-struct Entry {
+struct ProxyUserEntry {
     credentials: Credentials,
-    viewer: Viewer,
+    viewer: UserContext,
     asked: Instant,
 }
 
 /// The users whom the proxy has named, by name.
 #[derive(Default)]
-pub(super) struct Named(Mutex<HashMap<String, Entry>>);
+pub(super) struct ProxyUserCache(Mutex<HashMap<String, ProxyUserEntry>>);
 
-impl Named {
-    pub(super) async fn viewer(&self, app: &App, user: &str) -> Result<Viewer, Problem> {
+impl ProxyUserCache {
+    pub(super) async fn viewer(
+        &self,
+        app: &AppState,
+        user: &str,
+    ) -> Result<UserContext, PageError> {
         let known = self.0.lock().get(user).map(|entry| {
-            let is_fresh = entry.asked.elapsed() < FRESH;
+            let is_fresh = entry.asked.elapsed() < USER_TTL;
             (entry.viewer.clone(), is_fresh)
         });
         if let Some((viewer, true)) = known {
@@ -107,8 +111,8 @@ impl Named {
         }
         let same = all.get(user).filter(|e| e.credentials == credentials);
         let viewer = same.map(|entry| entry.viewer.clone());
-        let viewer = viewer.unwrap_or_else(|| Viewer::new(app, &credentials, true));
-        let entry = Entry {
+        let viewer = viewer.unwrap_or_else(|| UserContext::new(app, &credentials, true));
+        let entry = ProxyUserEntry {
             credentials,
             viewer: viewer.clone(),
             asked: Instant::now(),
@@ -119,38 +123,38 @@ impl Named {
 }
 
 /// Asks one master after the other, because a new broker may not have all users yet.
-async fn password(app: &App, user: &str) -> Result<String, Problem> {
+async fn password(app: &AppState, user: &str) -> Result<String, PageError> {
     if app.cluster.admin().client().signs_as(user) {
         let why = format!("{user} is the console's own user, and nobody else may use it.");
-        return Err(Problem::new(StatusCode::FORBIDDEN, why));
+        return Err(PageError::new(StatusCode::FORBIDDEN, why));
     }
-    let masters = app.cluster.look().masters().await;
-    let masters = masters.map_err(|why| Problem::offline(&why))?;
+    let masters = app.cluster.reader().masters().await;
+    let masters = masters.map_err(|why| PageError::offline(&why))?;
     let mut last = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {
             Ok(Some(found)) if found.user_status.as_deref() == Some("disable") => {
                 let why = format!("The user {user} is disabled in the brokers.");
-                return Err(Problem::new(StatusCode::FORBIDDEN, why));
+                return Err(PageError::new(StatusCode::FORBIDDEN, why));
             }
             Ok(Some(found)) => {
                 return found.password.ok_or_else(|| {
                     let why = "The console may not act for other users: it needs the credentials of a super user.";
-                    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+                    PageError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
                 });
             }
             Ok(None) => {
                 let why = format!(
                     "You have signed in as {user}, but the brokers have no user with this name."
                 );
-                last = Some(Problem::new(StatusCode::FORBIDDEN, why));
+                last = Some(PageError::new(StatusCode::FORBIDDEN, why));
             }
             Err(error) => {
                 let why = format!("The brokers do not say who {user} is: {error}");
-                last.get_or_insert(Problem::new(StatusCode::SERVICE_UNAVAILABLE, why));
+                last.get_or_insert(PageError::new(StatusCode::SERVICE_UNAVAILABLE, why));
             }
         }
     }
-    let nobody = || Problem::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
+    let nobody = || PageError::new(StatusCode::SERVICE_UNAVAILABLE, "No broker answers.");
     Err(last.unwrap_or_else(nobody))
 }

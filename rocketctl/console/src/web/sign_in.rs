@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::SignIn;
+use admin::SignInOutcome;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::header::{AUTHORIZATION, HeaderName, HeaderValue, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
@@ -18,55 +18,57 @@ use remoting::Credentials;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::visit::{AsJson, Prefix, Problem, Visit, cookie, go};
-use super::{App, change, proxy, token};
-use crate::answers::Cluster;
+use super::request_context::{
+    JsonRequested, PageError, PathPrefix, RequestContext, cookie, redirect,
+};
+use super::{AppState, mutation, proxy, token};
+use crate::cache::ClusterCache;
 
 /// Somebody who has not used the console for this time has to sign in again.
-const IDLE: Duration = Duration::from_secs(8 * 3600);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
 /// The ones that were not used for the longest time end if there are more.
 const MAX_SESSIONS: usize = 1_000;
-/// People who are signing in at the same time. Together with [`PENALTY`], this limits how fast passwords can be guessed.
+/// People who are signing in at the same time. Together with [`FAILED_LOGIN_DELAY`], this limits how fast passwords can be guessed.
 const MAX_ATTEMPTS: usize = 64;
 /// Time that somebody waits for a turn.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ATTEMPT_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a wrong password takes.
-const PENALTY: Duration = Duration::from_secs(1);
+const FAILED_LOGIN_DELAY: Duration = Duration::from_secs(1);
 const COOKIE: &str = "session";
 
 /// The user who has signed in, and the cluster as this user sees it.
 #[derive(Clone)]
-pub(super) struct Viewer {
+pub(super) struct UserContext {
     pub(super) user: String,
     /// Whether a proxy has said who this is. Then only the proxy can end it.
     pub(super) by_proxy: bool,
-    pub(super) cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<ClusterCache>,
 }
 
-impl Viewer {
-    pub(super) fn new(app: &App, credentials: &Credentials, by_proxy: bool) -> Self {
+impl UserContext {
+    pub(super) fn new(app: &AppState, credentials: &Credentials, by_proxy: bool) -> Self {
         let signed = Some(Arc::new(credentials.clone()));
         Self {
             user: credentials.access_key.clone(),
             by_proxy,
-            cluster: Arc::new(Cluster::new(app.cluster.admin().signed_as(signed))),
+            cluster: Arc::new(ClusterCache::new(app.cluster.admin().signed_as(signed))),
         }
     }
 }
 
 struct Session {
     credentials: Credentials,
-    viewer: Viewer,
+    viewer: UserContext,
     used: Instant,
 }
 
-pub(super) struct Sessions {
+pub(super) struct SessionStore {
     /// By the secret in the cookie.
     all: Mutex<HashMap<String, Session>>,
     attempts: Semaphore,
 }
 
-impl Default for Sessions {
+impl Default for SessionStore {
     fn default() -> Self {
         Self {
             all: Mutex::default(),
@@ -75,23 +77,27 @@ impl Default for Sessions {
     }
 }
 
-impl Sessions {
-    fn find(&self, is_wanted: impl Fn(&str, &Session) -> bool) -> Option<Viewer> {
+impl SessionStore {
+    fn find(&self, is_wanted: impl Fn(&str, &Session) -> bool) -> Option<UserContext> {
         let mut all = self.all.lock();
-        all.retain(|_, session| session.used.elapsed() < IDLE);
+        all.retain(|_, session| session.used.elapsed() < SESSION_IDLE_TIMEOUT);
         let (_, session) = all.iter_mut().find(|(key, s)| is_wanted(key, s))?;
         session.used = Instant::now();
         Some(session.viewer.clone())
     }
 
     /// All sessions of a user share the answers of the brokers.
-    fn of(&self, credentials: &Credentials) -> Option<Viewer> {
+    fn of(&self, credentials: &Credentials) -> Option<UserContext> {
         self.find(|_, session| session.credentials == *credentials)
     }
 
-    fn begin(&self, app: &App, credentials: Credentials) -> std::io::Result<(String, Viewer)> {
+    fn begin(
+        &self,
+        app: &AppState,
+        credentials: Credentials,
+    ) -> std::io::Result<(String, UserContext)> {
         let viewer = self.of(&credentials);
-        let viewer = viewer.unwrap_or_else(|| Viewer::new(app, &credentials, false));
+        let viewer = viewer.unwrap_or_else(|| UserContext::new(app, &credentials, false));
         let key = token()?;
         let session = Session {
             credentials,
@@ -111,7 +117,7 @@ impl Sessions {
 
 /// Lets only requests of users pass, if users have to sign in.
 pub(super) async fn check(
-    State(app): State<Arc<App>>,
+    State(app): State<Arc<AppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
     if !app.settings.sign_in {
@@ -125,7 +131,7 @@ pub(super) async fn check(
             }
             Err(problem) => {
                 let (mut parts, _) = request.into_parts();
-                let Ok(visit) = Visit::from_request_parts(&mut parts, &app).await;
+                let Ok(visit) = RequestContext::from_request_parts(&mut parts, &app).await;
                 Err(problem.show(&visit))
             }
         };
@@ -133,7 +139,10 @@ pub(super) async fn check(
     let key = cookie(request.headers(), COOKIE).unwrap_or_default();
     let mut viewer = app.sessions.find(|known, _| known == key);
     let query = request.uri().query().unwrap_or_default();
-    let is_json = request.extensions().get::<AsJson>().is_some_and(|j| j.0)
+    let is_json = request
+        .extensions()
+        .get::<JsonRequested>()
+        .is_some_and(|j| j.0)
         || query.split('&').any(|pair| pair == "format=json");
     if viewer.is_none()
         && is_json
@@ -141,7 +150,7 @@ pub(super) async fn check(
     {
         viewer = Some(match app.sessions.of(&credentials) {
             Some(viewer) => viewer,
-            None => match admit(&app, credentials).await {
+            None => match authenticate(&app, credentials).await {
                 Ok((_, viewer)) => viewer,
                 Err(problem) => return Err(problem.data()),
             },
@@ -153,15 +162,15 @@ pub(super) async fn check(
     }
     if is_json {
         let why = "Sign in with a user of the brokers, for example with curl --user NAME.";
-        return Err(Problem::new(StatusCode::UNAUTHORIZED, why).data());
+        return Err(PageError::new(StatusCode::UNAUTHORIZED, why).data());
     }
-    let prefix = request.extensions().get::<Prefix>().cloned();
+    let prefix = request.extensions().get::<PathPrefix>().cloned();
     let to = request.uri().path_and_query().map_or("/", |to| to.as_str());
     let query = form_urlencoded::Serializer::new(String::new())
         .append_pair("to", to)
         .finish();
     let prefix = prefix.unwrap_or_default();
-    Err(go(&prefix.0, &format!("/sign-in?{query}")))
+    Err(redirect(&prefix.0, &format!("/sign-in?{query}")))
 }
 
 /// The user of a script (RFC 7617).
@@ -184,91 +193,102 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
 }
 
 /// Begins a session if a broker knows the user.
-async fn admit(app: &App, credentials: Credentials) -> Result<(String, Viewer), Problem> {
-    let turn = tokio::time::timeout(PATIENCE, app.sessions.attempts.acquire());
+async fn authenticate(
+    app: &AppState,
+    credentials: Credentials,
+) -> Result<(String, UserContext), PageError> {
+    let turn = tokio::time::timeout(ATTEMPT_QUEUE_TIMEOUT, app.sessions.attempts.acquire());
     let Ok(_attempt) = turn.await else {
         let why = "Too many people are signing in. Try again in a moment.";
-        return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, why));
+        return Err(PageError::new(StatusCode::TOO_MANY_REQUESTS, why));
     };
-    let masters = app.cluster.look().masters().await;
-    let masters = masters.map_err(|why| Problem::offline(&why))?;
+    let masters = app.cluster.reader().masters().await;
+    let masters = masters.map_err(|why| PageError::offline(&why))?;
     let admin = app.cluster.admin();
     let asked = masters
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
     let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    if answers.contains(&SignIn::Known) {
+    if answers.contains(&SignInOutcome::Known) {
         let begun = app.sessions.begin(app, credentials);
         return begun
-            .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
+            .map_err(|error| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
     }
-    if answers.contains(&SignIn::Refused) {
-        tokio::time::sleep(PENALTY).await;
+    if answers.contains(&SignInOutcome::Refused) {
+        tokio::time::sleep(FAILED_LOGIN_DELAY).await;
         let why = "The brokers do not know this user with this password.";
-        return Err(Problem::new(StatusCode::UNAUTHORIZED, why));
+        return Err(PageError::new(StatusCode::UNAUTHORIZED, why));
     }
     let why = if answers.is_empty() {
         "No broker answers, so nobody can sign in."
     } else {
         "The brokers serve everybody (authenticationEnabled is off), so nobody can sign in."
     };
-    Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))
+    Err(PageError::new(StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Page {
+struct SignInPage {
     to: String,
     user: String,
     error: Option<String>,
 }
 
-pub(super) async fn page(visit: Visit) -> Response {
-    let page = Page {
+pub(super) async fn page(visit: RequestContext) -> Response {
+    let page = SignInPage {
         to: visit.get("to").to_owned(),
-        ..Page::default()
+        ..SignInPage::default()
     };
     visit.show("sign_in.html", &page)
 }
 
-pub(super) async fn enter(State(app): State<Arc<App>>, visit: Visit, request: Request) -> Response {
+pub(super) async fn log_in(
+    State(app): State<Arc<AppState>>,
+    visit: RequestContext,
+    request: Request,
+) -> Response {
     let headers = request.headers().clone();
-    let form = match change::read(request, &headers, &app).await {
+    let form = match mutation::read(request, &headers, &app).await {
         Ok(form) => form,
         Err(problem) => return problem.show(&visit),
     };
     let (user, to) = (form.exact("user").trim(), form.exact("to"));
-    match admit(&app, credentials(user, form.exact("password"))).await {
+    match authenticate(&app, credentials(user, form.exact("password"))).await {
         Ok((key, _)) => {
-            let mut response = visit.go(to);
-            set(&mut response, &key, visit.prefix(), &headers);
+            let mut response = visit.redirect(to);
+            set_session_cookie(&mut response, &key, visit.prefix(), &headers);
             response
         }
         Err(problem) => {
-            let page = Page {
+            let page = SignInPage {
                 to: to.to_owned(),
                 user: user.to_owned(),
                 error: Some(problem.to_string()),
             };
-            visit.answer(problem.status(), "sign_in.html", &page)
+            visit.respond(problem.status(), "sign_in.html", &page)
         }
     }
 }
 
-pub(super) async fn leave(State(app): State<Arc<App>>, visit: Visit, request: Request) -> Response {
+pub(super) async fn log_out(
+    State(app): State<Arc<AppState>>,
+    visit: RequestContext,
+    request: Request,
+) -> Response {
     let headers = request.headers().clone();
-    if let Err(problem) = change::read(request, &headers, &app).await {
+    if let Err(problem) = mutation::read(request, &headers, &app).await {
         return problem.show(&visit);
     }
     if let Some(key) = cookie(&headers, COOKIE) {
         app.sessions.all.lock().remove(&key);
     }
-    let mut response = visit.go("/sign-in");
-    set(&mut response, "", visit.prefix(), &headers);
+    let mut response = visit.redirect("/sign-in");
+    set_session_cookie(&mut response, "", visit.prefix(), &headers);
     response
 }
 
 /// Sets the cookie of a session, or removes it if `key` is empty.
-fn set(response: &mut Response, key: &str, prefix: &str, headers: &HeaderMap) {
+fn set_session_cookie(response: &mut Response, key: &str, prefix: &str, headers: &HeaderMap) {
     let path = if prefix.is_empty() { "/" } else { prefix };
     let forwarded = headers.get(HeaderName::from_static("x-forwarded-proto"));
     let secure = forwarded.is_some_and(|scheme| scheme == "https");

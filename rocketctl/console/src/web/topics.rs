@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{Admin, publish_queues, reachable, send_to, unique_id};
+use admin::{AdminClient, publish_queues, select_broker_addr, send_to, unique_id};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
@@ -10,11 +10,11 @@ use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData, TopicSt
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
-use super::change::{Change, Outcome, Results};
 use super::check_name;
-use super::visit::{Problem, Visit};
-use crate::answers::{CLOSE, Known, LIST, Look};
-use crate::pages::{Kind, topics};
+use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
+use super::request_context::{PageError, RequestContext};
+use crate::cache::{CacheReader, Cached, DETAIL_TTL, LIST_TTL};
+use crate::pages::{TopicKind, topics};
 
 /// The producer group of test messages.
 pub(super) const PRODUCER: &str = "console_producer";
@@ -22,26 +22,26 @@ const MAX_QUEUES: i32 = 1024;
 
 /// The statistics of a topic, by broker name.
 pub(super) async fn stats(
-    look: &Look,
+    look: &CacheReader,
     route: &TopicRouteData,
     topic: &str,
     fresh: std::time::Duration,
-) -> BTreeMap<String, Known<TopicStatsTable>> {
+) -> BTreeMap<String, Cached<TopicStatsTable>> {
     let asked = route.queue_datas.iter().map(async |data| {
-        let known = match reachable(route, &data.broker_name) {
+        let known = match select_broker_addr(route, &data.broker_name) {
             Some(address) => look.topic_stats(&address, topic, fresh).await,
-            None => Known::default(),
+            None => Cached::default(),
         };
         (data.broker_name.clone(), known)
     });
     join_all(asked).await.into_iter().collect()
 }
 
-pub(super) async fn list(visit: Visit) -> Response {
-    let look = visit.cluster.look();
-    let (known, table) = futures::join!(look.topics(), look.table());
+pub(super) async fn list(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
+    let (known, table) = futures::join!(look.topics(), look.cluster_info());
     let Some(names) = known.value else {
-        return Problem::offline(&known.failure.unwrap_or_default()).show(&visit);
+        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
     let kind = match visit.get("kind") {
         "retry" => "retry",
@@ -57,24 +57,24 @@ pub(super) async fn list(visit: Visit) -> Response {
         })
     };
     let is_wanted = |name: &&String| {
-        let of_name = match Kind::of(name) {
-            Kind::Normal if of_brokers(name) => "system",
-            Kind::Normal => "normal",
-            Kind::Retry => "retry",
-            Kind::DeadLetters => "deadLetters",
-            Kind::System => "system",
+        let of_name = match TopicKind::of(name) {
+            TopicKind::Normal if of_brokers(name) => "system",
+            TopicKind::Normal => "normal",
+            TopicKind::Retry => "retry",
+            TopicKind::DeadLetters => "deadLetters",
+            TopicKind::System => "system",
         };
         of_name == kind
     };
     let names = names.iter().filter(is_wanted).cloned();
-    let paged = visit.cut(names);
+    let paged = visit.paginate(names);
     let rows = paged.names.iter().map(async |name| {
         let route = look.route(name).await.value;
         let route = route.and_then(|route| (*route).clone()).unwrap_or_default();
-        let stats = stats(&look, &route, name, LIST).await;
-        topics::Row {
+        let stats = stats(&look, &route, name, LIST_TTL).await;
+        topics::TopicRow {
             name: name.clone(),
-            kind: Kind::of(name),
+            kind: TopicKind::of(name),
             queues: route
                 .queue_datas
                 .iter()
@@ -86,7 +86,7 @@ pub(super) async fn list(visit: Visit) -> Response {
             ),
         }
     });
-    let page = topics::List {
+    let page = topics::TopicListPage {
         topics: join_all(rows).await,
         kind,
         paged,
@@ -95,27 +95,31 @@ pub(super) async fn list(visit: Visit) -> Response {
 }
 
 /// The route of a topic, or the page that says why there is none.
-pub(super) async fn route(look: &Look, topic: &str) -> Result<TopicRouteData, Problem> {
+pub(super) async fn route(look: &CacheReader, topic: &str) -> Result<TopicRouteData, PageError> {
     check_name(topic)?;
     let known = look.route(topic).await;
     match known.value.as_deref() {
         Some(Some(route)) => Ok(route.clone()),
-        Some(None) => Err(Problem::not_found(format!(
+        Some(None) => Err(PageError::not_found(format!(
             "No broker has the topic {topic}."
         ))),
-        None => Err(Problem::offline(&known.failure.unwrap_or_default())),
+        None => Err(PageError::offline(&known.failure.unwrap_or_default())),
     }
 }
 
-async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, Problem> {
+async fn page(
+    visit: &RequestContext,
+    look: &CacheReader,
+    name: &str,
+) -> Result<topics::TopicDetailPage, PageError> {
     let route = route(look, name).await?;
     let configs = join_all(route.queue_datas.iter().map(async |data| {
-        let address = reachable(&route, &data.broker_name);
+        let address = select_broker_addr(&route, &data.broker_name);
         let config = match &address {
             Some(address) => look.topic_config(address, name).await.value,
             None => None,
         };
-        topics::OnBroker {
+        topics::TopicBrokerRow {
             broker: data.broker_name.clone(),
             address,
             read_queues: data.read_queue_nums,
@@ -125,7 +129,7 @@ async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, P
         }
     }));
     let (stats, configs, groups) = futures::join!(
-        stats(look, &route, name, CLOSE),
+        stats(look, &route, name, DETAIL_TTL),
         configs,
         look.groups_of(name)
     );
@@ -136,7 +140,7 @@ async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, P
     let mut behind = BTreeMap::new();
     if let Some(group) = &group {
         let addresses = configs.iter().filter_map(|config| config.address.as_ref());
-        let asked = addresses.map(|address| look.progress(address, group, CLOSE));
+        let asked = addresses.map(|address| look.progress(address, group, DETAIL_TTL));
         for progress in join_all(asked)
             .await
             .iter()
@@ -147,8 +151,8 @@ async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, P
         }
     }
     let queues = topics::queues(&stats, &behind);
-    let kind = Kind::of(name);
-    Ok(topics::Topic {
+    let kind = TopicKind::of(name);
+    Ok(topics::TopicDetailPage {
         name: name.to_owned(),
         kind,
         sums: topics::sums(
@@ -160,12 +164,12 @@ async fn page(visit: &Visit, look: &Look, name: &str) -> Result<topics::Topic, P
         queues,
         groups: groups.into_iter().collect(),
         group,
-        sendable: kind == Kind::Normal,
+        sendable: kind == TopicKind::Normal,
     })
 }
 
-pub(super) async fn one(Path(name): Path<String>, visit: Visit) -> Response {
-    match page(&visit, &visit.cluster.look(), &name).await {
+pub(super) async fn detail(Path(name): Path<String>, visit: RequestContext) -> Response {
+    match page(&visit, &visit.cluster.reader(), &name).await {
         Ok(page) => visit.show("topic.html", &page),
         Err(problem) => problem.show(&visit),
     }
@@ -174,15 +178,15 @@ pub(super) async fn one(Path(name): Path<String>, visit: Visit) -> Response {
 /// What a deletion destroys.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Loss {
+struct DeleteTopicPreview {
     #[serde(flatten)]
-    topic: topics::Topic,
+    topic: topics::TopicDetailPage,
     /// Messages that some group has not consumed yet, by group.
     unconsumed: Vec<(String, Option<i64>)>,
 }
 
-pub(super) async fn before_delete(Path(name): Path<String>, visit: Visit) -> Response {
-    let look = visit.cluster.look();
+pub(super) async fn preview_delete(Path(name): Path<String>, visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
     let topic = match page(&visit, &look, &name).await {
         Ok(topic) => topic,
         Err(problem) => return problem.show(&visit),
@@ -192,7 +196,8 @@ pub(super) async fn before_delete(Path(name): Path<String>, visit: Visit) -> Res
             .brokers
             .iter()
             .filter_map(|broker| broker.address.as_ref());
-        let known = join_all(addresses.map(|address| look.progress(address, group, CLOSE))).await;
+        let known =
+            join_all(addresses.map(|address| look.progress(address, group, DETAIL_TTL))).await;
         let behind = known.iter().map(|known| {
             let offsets = known.value.as_ref()?.stats.offset_table.iter();
             let of_topic = offsets.filter(|(queue, _)| queue.topic == name);
@@ -201,31 +206,34 @@ pub(super) async fn before_delete(Path(name): Path<String>, visit: Visit) -> Res
         (group.clone(), behind.sum())
     });
     let unconsumed = join_all(unconsumed).await;
-    visit.show("delete.html", &Loss { topic, unconsumed })
+    visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
 }
 
-pub(super) async fn delete(Path(name): Path<String>, change: Change) -> Response {
+pub(super) async fn delete(Path(name): Path<String>, change: MutationRequest) -> Response {
     if change.get("name") != name {
-        return Problem::bad_request("Type the name of the topic to delete it.")
+        return PageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.visit);
     }
-    let (look, admin) = (change.visit.cluster.look(), change.visit.cluster.admin());
+    let (look, admin) = (change.visit.cluster.reader(), change.visit.cluster.admin());
     let masters = match look.masters().await {
         Ok(masters) => masters,
-        Err(why) => return Problem::offline(&why).show(&change.visit),
+        Err(why) => return PageError::offline(&why).show(&change.visit),
     };
     // The brokers come first, because a broker that still has the topic would register it again.
     let deleted = masters.iter().map(async |(broker, address)| {
         let result = admin.delete_topic_in_broker(address, &name).await;
-        Outcome::new(broker, result.map(|()| String::new()))
+        MutationOutcome::new(broker, result.map(|()| String::new()))
     });
     let mut results = join_all(deleted).await;
     if results.iter().all(|result| result.done) {
         let result = admin.delete_topic_in_name_servers(&name, None).await;
-        results.push(Outcome::new("name servers", result.map(|()| String::new())));
+        results.push(MutationOutcome::new(
+            "name servers",
+            result.map(|()| String::new()),
+        ));
     }
-    change.visit.cluster.changed(&name);
-    change.results(&Results::new(
+    change.visit.cluster.invalidate(&name);
+    change.results(&MutationResultsPage::new(
         "Delete topic",
         &name,
         "/topics".to_owned(),
@@ -234,12 +242,12 @@ pub(super) async fn delete(Path(name): Path<String>, change: Change) -> Response
 }
 
 /// The settings in a form.
-fn settings(change: &Change, name: &str) -> Result<TopicConfig, Problem> {
+fn settings(change: &MutationRequest, name: &str) -> Result<TopicConfig, PageError> {
     let queues = change
         .number::<i32>("queues")
         .filter(|queues| (1..=MAX_QUEUES).contains(queues));
     let Some(queues) = queues else {
-        return Err(Problem::bad_request(format!(
+        return Err(PageError::bad_request(format!(
             "A topic has 1 to {MAX_QUEUES} queues on each broker."
         )));
     };
@@ -251,16 +259,16 @@ fn settings(change: &Change, name: &str) -> Result<TopicConfig, Problem> {
     Ok(TopicConfig::new(name, queues, perm))
 }
 
-pub(super) async fn create(change: Change) -> Response {
+pub(super) async fn create(change: MutationRequest) -> Response {
     let name = change.get("name").to_owned();
     let config = match check_name(&name).and_then(|()| settings(&change, &name)) {
         Ok(config) => config,
         Err(problem) => return problem.show(&change.visit),
     };
-    let look = change.visit.cluster.look();
+    let look = change.visit.cluster.reader();
     let masters = match look.masters().await {
         Ok(masters) => masters,
-        Err(why) => return Problem::offline(&why).show(&change.visit),
+        Err(why) => return PageError::offline(&why).show(&change.visit),
     };
     // Creating a topic again would change its settings unasked.
     if look
@@ -269,7 +277,7 @@ pub(super) async fn create(change: Change) -> Response {
         .value
         .is_some_and(|topics| topics.contains(&name))
     {
-        return Problem::new(
+        return PageError::new(
             axum::http::StatusCode::CONFLICT,
             format!("The topic {name} exists already."),
         )
@@ -283,11 +291,11 @@ pub(super) async fn create(change: Change) -> Response {
     let admin = change.visit.cluster.admin();
     let created = masters.iter().map(async |(broker, address)| {
         let result = admin.create_topic(address, &config).await;
-        Outcome::new(broker, result.map(|()| String::new()))
+        MutationOutcome::new(broker, result.map(|()| String::new()))
     });
     let results = join_all(created).await;
-    change.visit.cluster.changed(&name);
-    change.results(&Results::new(
+    change.visit.cluster.invalidate(&name);
+    change.results(&MutationResultsPage::new(
         "Create topic",
         &name,
         format!("/topics/{}", encoded(&name)),
@@ -295,12 +303,12 @@ pub(super) async fn create(change: Change) -> Response {
     ))
 }
 
-pub(super) async fn change(Path(name): Path<String>, change: Change) -> Response {
+pub(super) async fn change(Path(name): Path<String>, change: MutationRequest) -> Response {
     let wanted = match settings(&change, &name) {
         Ok(config) => config,
         Err(problem) => return problem.show(&change.visit),
     };
-    let look = change.visit.cluster.look();
+    let look = change.visit.cluster.reader();
     let route = match route(&look, &name).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&change.visit),
@@ -308,11 +316,11 @@ pub(super) async fn change(Path(name): Path<String>, change: Change) -> Response
     let admin = change.visit.cluster.admin();
     let changed = route.queue_datas.iter().map(async |data| {
         let result = change_on(admin, &route, &data.broker_name, &wanted).await;
-        Outcome::new(&data.broker_name, result.map(|()| String::new()))
+        MutationOutcome::new(&data.broker_name, result.map(|()| String::new()))
     });
     let results = join_all(changed).await;
-    change.visit.cluster.changed(&name);
-    change.results(&Results::new(
+    change.visit.cluster.invalidate(&name);
+    change.results(&MutationResultsPage::new(
         "Change topic",
         &name,
         format!("/topics/{}", encoded(&name)),
@@ -322,12 +330,12 @@ pub(super) async fn change(Path(name): Path<String>, change: Change) -> Response
 
 /// Keeps what the form does not show, such as the order and the attributes.
 async fn change_on(
-    admin: &Admin,
+    admin: &AdminClient,
     route: &TopicRouteData,
     broker: &str,
     wanted: &TopicConfig,
 ) -> Result<(), String> {
-    let address = reachable(route, broker).ok_or("The broker has no address.")?;
+    let address = select_broker_addr(route, broker).ok_or("The broker has no address.")?;
     let now = admin.topic_config(&address, &wanted.topic_name).await;
     let now = now
         .map_err(|error| error.to_string())?
@@ -345,18 +353,18 @@ async fn change_on(
         .map_err(|error| error.to_string())
 }
 
-pub(super) async fn send(Path(name): Path<String>, change: Change) -> Response {
-    let look = change.visit.cluster.look();
+pub(super) async fn send(Path(name): Path<String>, change: MutationRequest) -> Response {
+    let look = change.visit.cluster.reader();
     let route = match route(&look, &name).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&change.visit),
     };
     let queues = publish_queues(&route, &name);
-    let now = u64::try_from(crate::answers::now_ms()).unwrap_or(0);
+    let now = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
     let Some((queue, address)) =
         queues.get(usize::try_from(now).unwrap_or(0) % queues.len().max(1))
     else {
-        return Problem::bad_request("No master has a writable queue for this topic.")
+        return PageError::bad_request("No master has a writable queue for this topic.")
             .show(&change.visit);
     };
     let mut properties = Vec::new();
@@ -396,11 +404,11 @@ pub(super) async fn send(Path(name): Path<String>, change: Change) -> Response {
     }
     let result = sent.map(|sent| format!("{}, offset {}", sent.status, sent.stored.queue_offset));
     let target = format!("{} {}", queue.broker_name, queue.queue_id);
-    change.results(&Results::new(
+    change.results(&MutationResultsPage::new(
         "Send message",
         &name,
         back,
-        vec![Outcome::new(target, result)],
+        vec![MutationOutcome::new(target, result)],
     ))
 }
 

@@ -12,8 +12,8 @@ use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
-use crate::config_file::{self, Saver};
-use crate::merge::{self, NOTHING, OffsetTable};
+use crate::config_file::{self, ConfigFileWriter};
+use crate::merge::{self, NO_OFFSET, OffsetTable};
 
 /// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many commits.
 const COMMITS_PER_VERSION: u64 = 500;
@@ -26,16 +26,16 @@ pub type QueueOffsets = BTreeMap<i32, i64>;
 
 static NO_OFFSETS: QueueOffsets = QueueOffsets::new();
 
-type Topics = HashMap<Box<str>, Arc<Cell>>;
+type OffsetsByTopic = HashMap<Box<str>, Arc<OffsetCell>>;
 
 /// The offsets of one group on one topic. They are found with two look-ups, and then changed under their own lock.
 #[derive(Debug, Default)]
-struct Cell {
-    offsets: Mutex<CellOffsets>,
+struct OffsetCell {
+    offsets: Mutex<GroupTopicOffsets>,
 }
 
 #[derive(Debug, Default, Clone)]
-struct CellOffsets {
+struct GroupTopicOffsets {
     committed: QueueOffsets,
     pulled: QueueOffsets,
     reset: QueueOffsets,
@@ -44,14 +44,14 @@ struct CellOffsets {
     own: QueueOffsets,
 }
 
-impl CellOffsets {
+impl GroupTopicOffsets {
     /// Returns the previous offset. `own`: the offset must be sent to the master.
     fn set(&mut self, queue_id: i32, offset: i64, own: bool) -> Option<i64> {
         let previous = self.committed.insert(queue_id, offset);
         if own {
             self.own
                 .entry(queue_id)
-                .or_insert(previous.unwrap_or(NOTHING));
+                .or_insert(previous.unwrap_or(NO_OFFSET));
         }
         previous
     }
@@ -59,7 +59,7 @@ impl CellOffsets {
 
 /// An offset that was committed to a slave and that its master does not have yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OwnCommit {
+pub struct SlaveOffsetCommit {
     pub group: String,
     pub topic: String,
     pub queue_id: i32,
@@ -71,7 +71,7 @@ pub struct ConsumerOffsetManager {
     /// Whether the file has the form of `lmqConsumerOffset.json`, with a table of its own for light queues.
     is_split: bool,
     clock: Arc<dyn Clock>,
-    groups: RwLock<HashMap<Box<str>, Topics>>,
+    groups: RwLock<HashMap<Box<str>, OffsetsByTopic>>,
     data_version: Mutex<DataVersion>,
     commits: AtomicU64,
     dirty: AtomicBool,
@@ -81,27 +81,30 @@ pub struct ConsumerOffsetManager {
     /// Whether this table is a copy of a master's. Then offsets that are committed here are noted.
     is_copy: AtomicBool,
     /// By topic: queues whose end is not known yet, and offsets that may be beyond it.
-    unchecked: Mutex<HashMap<Box<str>, Unchecked>>,
+    unchecked: Mutex<HashMap<Box<str>, UncheckedOffsets>>,
 }
 
 #[derive(Debug, Default)]
-struct Unchecked {
+struct UncheckedOffsets {
     /// By queue: the highest offset of any group when the end was requested. Later commits come from consumers that
     /// have read here.
     queues: BTreeMap<i32, i64>,
-    groups: Vec<(Box<str>, Arc<Cell>)>,
+    groups: Vec<(Box<str>, Arc<OffsetCell>)>,
 }
 
 /// The result of a commit, through request 15 or with a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Commit {
+pub enum OffsetCommitOutcome {
     Stored,
     /// The queue's next pull will get the target of a reset, so the commit was ignored.
     ResetPending,
 }
 
 impl ConsumerOffsetManager {
-    pub fn load(path: PathBuf, clock: Arc<dyn Clock>) -> Result<Self, config_file::Error> {
+    pub fn load(
+        path: PathBuf,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, config_file::ConfigFileError> {
         let wrapper = config_file::read(&path)?;
         Ok(Self::with(path, wrapper, clock))
     }
@@ -112,7 +115,7 @@ impl ConsumerOffsetManager {
         folder: &Path,
         has_light_queues: bool,
         clock: Arc<dyn Clock>,
-    ) -> Result<Self, config_file::Error> {
+    ) -> Result<Self, config_file::ConfigFileError> {
         let [plain, split] =
             ["consumerOffset.json", "lmqConsumerOffset.json"].map(|name| folder.join(name));
         let (path, other) = match has_light_queues {
@@ -161,7 +164,7 @@ impl ConsumerOffsetManager {
 
     /// Replaces the table by that of a file, or of a master (43).
     pub fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
-        let mut table: HashMap<Box<str>, Topics> = HashMap::new();
+        let mut table: HashMap<Box<str>, OffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
         let light = wrapper.lmq_offset_table.unwrap_or_default().into_iter();
         let light = light.map(|(key, offset)| (key, QueueOffsets::from([(0, offset)])));
@@ -173,11 +176,11 @@ impl ConsumerOffsetManager {
                 );
                 continue;
             };
-            let cell = Cell {
-                offsets: Mutex::new(CellOffsets {
+            let cell = OffsetCell {
+                offsets: Mutex::new(GroupTopicOffsets {
                     committed: offsets,
                     own: own.remove(&key).unwrap_or_default(),
-                    ..CellOffsets::default()
+                    ..GroupTopicOffsets::default()
                 }),
             };
             table
@@ -197,7 +200,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Sets whether the broker is master, so that this table is the original, or whether it copies another one.
-    pub fn play(&self, master: bool) {
+    pub fn set_role(&self, master: bool) {
         self.is_copy.store(!master, Ordering::Relaxed);
         if master {
             for cell in self.groups.read().values().flat_map(HashMap::values) {
@@ -208,7 +211,11 @@ impl ConsumerOffsetManager {
 
     /// Updates a slave's table from its master's (43). `seen` is the master's previous answer, see [`merge::offsets`].
     /// The offsets that groups have pulled here are kept.
-    pub fn follow(&self, seen: Option<&OffsetTable>, master: &ConsumerOffsetSerializeWrapper) {
+    pub fn sync_from_master(
+        &self,
+        seen: Option<&OffsetTable>,
+        master: &ConsumerOffsetSerializeWrapper,
+    ) {
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
                 self.cell_or_insert(group, topic);
@@ -222,7 +229,7 @@ impl ConsumerOffsetManager {
                 let told = master.offset_table.get(&key).unwrap_or(&NO_OFFSETS);
                 let before = seen.map(|seen| seen.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
-                let CellOffsets { committed, own, .. } = &mut *offsets;
+                let GroupTopicOffsets { committed, own, .. } = &mut *offsets;
                 let open = own.len();
                 let merged = merge::offsets(committed, own, before, told);
                 if merged != *committed || own.len() != open {
@@ -258,7 +265,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Offsets that were committed here and that the master does not have yet; at most `most` of them.
-    pub fn own_commits(&self, most: usize) -> Vec<OwnCommit> {
+    pub fn unsynced_commits(&self, most: usize) -> Vec<SlaveOffsetCommit> {
         let mut commits = Vec::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
@@ -267,7 +274,7 @@ impl ConsumerOffsetManager {
                     if let Some(offset) = offsets.committed.get(queue_id)
                         && commits.len() < most
                     {
-                        commits.push(OwnCommit {
+                        commits.push(SlaveOffsetCommit {
                             group: group.to_string(),
                             topic: topic.to_string(),
                             queue_id: *queue_id,
@@ -280,8 +287,8 @@ impl ConsumerOffsetManager {
         commits
     }
 
-    /// Updates the table of a returning master from the tables of its slaves (43), see [`merge::returning`].
-    pub fn take_back(&self, slaves: &[ConsumerOffsetSerializeWrapper]) {
+    /// Updates the table of a returning master from the tables of its slaves (43), see [`merge::returning_master_offsets`].
+    pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper]) {
         let mut version = self.data_version.lock();
         let mut table = OffsetTable::new();
         for (group, topics) in self.groups.read().iter() {
@@ -290,7 +297,7 @@ impl ConsumerOffsetManager {
                 table.insert(key_of(topic, group), committed);
             }
         }
-        merge::returning(&mut table, version.counter, slaves);
+        merge::returning_master_offsets(&mut table, version.counter, slaves);
         for (key, committed) in table {
             if let Some((topic, group)) = split_key(&key)
                 && !committed.is_empty()
@@ -308,10 +315,10 @@ impl ConsumerOffsetManager {
 
     /// Sets offsets that are beyond the end of their queue back to that end. This happens if the log was removed, cut
     /// or replaced, or if the table came from another broker. Otherwise consumers would skip the next messages. Call
-    /// this before a master accepts its first message. `known_end` returns `None` for a queue whose files were not read
-    /// yet; then [`Self::queue_ends`] must be called when they are.
+    /// this before a master accepts its first message. `cached_end_offset` returns `None` for a queue whose files were not read
+    /// yet; then [`Self::report_queue_end`] must be called when they are.
     pub fn correct(&self, known_end: impl Fn(&str, i32) -> Option<i64>) {
-        let mut unchecked: HashMap<Box<str>, Unchecked> = HashMap::new();
+        let mut unchecked: HashMap<Box<str>, UncheckedOffsets> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
             for (topic, cell) in topics {
                 let of_topic = match unchecked.get_mut(topic) {
@@ -330,17 +337,17 @@ impl ConsumerOffsetManager {
             .iter()
             .flat_map(|(topic, of)| of.queues.keys().map(|queue| (topic.clone(), *queue)))
             .collect();
-        // This is stored first, because the files of a queue may be read meanwhile, which calls `queue_ends`.
+        // This is stored first, because the files of a queue may be read meanwhile, which calls `report_queue_end`.
         *self.unchecked.lock() = unchecked;
         for (topic, queue_id) in queues {
             if let Some(end) = known_end(&topic, queue_id) {
-                self.queue_ends(&topic, queue_id, end);
+                self.report_queue_end(&topic, queue_id, end);
             }
         }
     }
 
     /// Stops the correction, because another broker's log now decides where queues end.
-    pub fn leave_uncorrected(&self) {
+    pub fn cancel_correction(&self) {
         self.unchecked.lock().clear();
     }
 
@@ -353,7 +360,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Reports that the next message of this queue will get the offset `end`.
-    pub fn queue_ends(&self, topic: &str, queue_id: i32, end: i64) {
+    pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
         let mut unchecked = self.unchecked.lock();
         let Some(of_topic) = unchecked.get_mut(topic) else {
             return;
@@ -387,11 +394,17 @@ impl ConsumerOffsetManager {
         }
     }
 
-    pub fn commit(&self, group: &str, topic: &str, queue_id: i32, offset: i64) -> Commit {
+    pub fn commit(
+        &self,
+        group: &str,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+    ) -> OffsetCommitOutcome {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
         if offsets.reset.contains_key(&queue_id) {
-            return Commit::ResetPending;
+            return OffsetCommitOutcome::ResetPending;
         }
         let previous = offsets.set(queue_id, offset, self.is_copy());
         drop(offsets);
@@ -410,7 +423,7 @@ impl ConsumerOffsetManager {
         } else if previous != Some(offset) {
             self.changed();
         }
-        Commit::Stored
+        OffsetCommitOutcome::Stored
     }
 
     /// Commits an offset unless a higher one is committed, or a reset is waiting.
@@ -514,7 +527,7 @@ impl ConsumerOffsetManager {
     }
 
     /// For each queue of the topic, the smallest offset that any group but these has committed.
-    pub fn smallest(&self, topic: &str, except: &[&str]) -> QueueOffsets {
+    pub fn min_offsets(&self, topic: &str, except: &[&str]) -> QueueOffsets {
         let mut smallest = QueueOffsets::new();
         for group in self.groups_of_topic(topic) {
             if except.contains(&group.as_str()) {
@@ -641,7 +654,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Gives the table to the saver if it has changed since the last time.
-    pub fn persist(&self, saver: &Saver) {
+    pub fn persist(&self, saver: &ConfigFileWriter) {
         let _persisting = self.persisting.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
             let (text, _) = self.encode_part("", usize::MAX, self.is_split);
@@ -649,11 +662,11 @@ impl ConsumerOffsetManager {
         }
     }
 
-    fn cell(&self, group: &str, topic: &str) -> Option<Arc<Cell>> {
+    fn cell(&self, group: &str, topic: &str) -> Option<Arc<OffsetCell>> {
         self.groups.read().get(group)?.get(topic).cloned()
     }
 
-    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<Cell> {
+    fn cell_or_insert(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
         if let Some(cell) = self.cell(group, topic) {
             return cell;
         }
@@ -739,7 +752,7 @@ mod tests {
     fn what_was_committed_is_answered_and_survives_a_restart() {
         let (folder, manager) = manager();
         assert_eq!(manager.query("G", "T", 0), None);
-        assert_eq!(manager.commit("G", "T", 0, 5), Commit::Stored);
+        assert_eq!(manager.commit("G", "T", 0, 5), OffsetCommitOutcome::Stored);
         manager.commit("G", "T", 1, 7);
         manager.commit("G", "%RETRY%G", 0, 1);
         manager.commit("H", "T", 0, 9);
@@ -748,7 +761,7 @@ mod tests {
             manager.groups_of_topic("T"),
             BTreeSet::from(["G".to_owned(), "H".to_owned()])
         );
-        let saver = Saver::start().unwrap();
+        let saver = ConfigFileWriter::start().unwrap();
         manager.persist(&saver);
         assert!(saver.flush());
         let again = ConsumerOffsetManager::load(
@@ -773,7 +786,7 @@ mod tests {
         manager.commit("G", "T", 1, 7);
         manager.commit("H", "T", 0, 2);
         let kept = [(0, 9), (1, 3), (2, 4)].into();
-        manager.take_back(&[ConsumerOffsetSerializeWrapper {
+        manager.recover_from_slaves(&[ConsumerOffsetSerializeWrapper {
             offset_table: [("T@G".to_owned(), kept)].into(),
             ..ConsumerOffsetSerializeWrapper::default()
         }]);
@@ -805,10 +818,10 @@ mod tests {
         assert_eq!(manager.query("H", "T", 0), Some(5));
         assert_eq!(manager.query("G", "%RETRY%G", 0), Some(0));
         assert!(manager.is_unchecked("T", 1) && !manager.is_unchecked("T", 0));
-        manager.queue_ends("T", 1, 40);
+        manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(40));
         manager.commit("G", "T", 1, 60);
-        manager.queue_ends("T", 1, 40);
+        manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
         // Messages that arrived and were consumed since the end was requested.
         manager.correct(|topic, queue| {
@@ -821,8 +834,8 @@ mod tests {
         assert_eq!(manager.query("G", "T", 1), Some(61));
         manager.commit("G", "T", 1, 60);
         manager.correct(|_, _| None);
-        manager.leave_uncorrected();
-        manager.queue_ends("T", 1, 0);
+        manager.cancel_correction();
+        manager.report_queue_end("T", 1, 0);
         assert_eq!(manager.query("G", "T", 1), Some(60));
     }
 
@@ -843,7 +856,7 @@ mod tests {
     fn a_slave_tells_with_each_part_what_was_committed_to_it() {
         let (_folder, manager) = manager();
         manager.commit("G", "A", 0, 5);
-        manager.play(false);
+        manager.set_role(false);
         manager.commit("G", "A", 0, 6);
         manager.commit("G", "B", 0, 7);
         let (first, last) = manager.encode_after("", 1);
@@ -880,11 +893,14 @@ mod tests {
         let (_folder, manager) = manager();
         manager.commit("G", "T", 0, 50);
         manager.assign_reset("G", "T", 0, 3);
-        assert_eq!(manager.commit("G", "T", 0, 51), Commit::ResetPending);
+        assert_eq!(
+            manager.commit("G", "T", 0, 51),
+            OffsetCommitOutcome::ResetPending
+        );
         assert_eq!(manager.query("G", "T", 0), Some(3));
         assert_eq!(manager.take_reset("G", "T", 0), Some(3));
         assert_eq!(manager.take_reset("G", "T", 0), None);
-        assert_eq!(manager.commit("G", "T", 0, 4), Commit::Stored);
+        assert_eq!(manager.commit("G", "T", 0, 4), OffsetCommitOutcome::Stored);
     }
 
     #[test]

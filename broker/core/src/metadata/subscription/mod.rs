@@ -8,8 +8,10 @@ use parking_lot::RwLock;
 use protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
 use store::Clock;
 
-use crate::agreement::{Agreement, Changes, DeletedGroup, Group, Refusal};
-use crate::config_file::{self, Saver};
+use crate::committer::{
+    DeletedGroup, MetadataChanges, MetadataCommitError, MetadataCommitter, SubscriptionGroupRow,
+};
+use crate::config_file::{self, ConfigFileWriter};
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
 const SYSTEM_GROUPS: [&str; 8] = [
@@ -31,16 +33,16 @@ const GROUP_MAX_LENGTH: usize = 255;
 
 pub struct SubscriptionGroupManager {
     path: PathBuf,
-    saver: Arc<Saver>,
+    saver: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
-    inner: Arc<RwLock<Tables>>,
-    agreement: Arc<dyn Agreement>,
+    inner: Arc<RwLock<SubscriptionGroupTables>>,
+    agreement: Arc<dyn MetadataCommitter>,
     /// Whether groups that begin with `%LMQ%` exist without a row (`enableLmq`).
     serves_light_queues: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Tables {
+struct SubscriptionGroupTables {
     data_version: DataVersion,
     /// Group → topic → bits of forbidden operations (5.x, request 353).
     forbidden: BTreeMap<String, BTreeMap<String, i32>>,
@@ -50,16 +52,16 @@ struct Tables {
 impl SubscriptionGroupManager {
     pub fn load(
         path: PathBuf,
-        saver: Arc<Saver>,
+        saver: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
-        agreement: Arc<dyn Agreement>,
-    ) -> Result<Self, config_file::Error> {
+        agreement: Arc<dyn MetadataCommitter>,
+    ) -> Result<Self, config_file::ConfigFileError> {
         let stored: Option<SubscriptionGroupWrapper> = match agreement.starts_empty() {
             true => None,
             false => config_file::read(&path)?,
         };
-        let mut tables = Tables::from(stored.unwrap_or_default());
-        tables.complete();
+        let mut tables = SubscriptionGroupTables::from(stored.unwrap_or_default());
+        tables.add_system_groups();
         Ok(Self {
             path,
             saver,
@@ -105,7 +107,7 @@ impl SubscriptionGroupManager {
             return Some(Arc::clone(config));
         }
         let config = Arc::new(SubscriptionGroupConfig::new(group));
-        let change = Changes::of_groups([inner.row(&config)]);
+        let change = MetadataChanges::of_groups([inner.row(&config)]);
         if let Err(error) = self.agreement.propose(change) {
             tracing::debug!(group, %error, "the consumer group is not created here");
             return Some(config);
@@ -120,11 +122,11 @@ impl SubscriptionGroupManager {
     pub fn update(
         &self,
         configs: impl IntoIterator<Item = SubscriptionGroupConfig>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MetadataCommitError> {
         let configs: Vec<SubscriptionGroupConfig> = configs.into_iter().collect();
         let mut inner = self.inner.write();
         let rows = configs.iter().map(|config| inner.row(config));
-        self.agreement.propose(Changes::of_groups(rows))?;
+        self.agreement.propose(MetadataChanges::of_groups(rows))?;
         for config in configs {
             tracing::info!(
                 group = config.group_name,
@@ -140,8 +142,8 @@ impl SubscriptionGroupManager {
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn agree(&self, changes: &[Changes]) {
-        if !changes.iter().any(Changes::touches_groups) {
+    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
+        if !changes.iter().any(MetadataChanges::touches_groups) {
             return;
         }
         let mut inner = self.inner.write();
@@ -155,44 +157,47 @@ impl SubscriptionGroupManager {
     }
 
     /// Replaces the tables by the groups that `shown` returns. It is called under the lock of the tables.
-    pub fn restore(&self, shown: impl FnOnce() -> Vec<Group>) {
+    pub fn restore(&self, shown: impl FnOnce() -> Vec<SubscriptionGroupRow>) {
         let mut inner = self.inner.write();
-        let mut tables = Tables {
+        let mut tables = SubscriptionGroupTables {
             data_version: inner.data_version,
-            ..Tables::default()
+            ..SubscriptionGroupTables::default()
         };
         shown().iter().for_each(|group| tables.put(group));
-        tables.complete();
+        tables.add_system_groups();
         *inner = tables;
         self.changed(&mut inner);
     }
 
     /// All groups except the system groups with their default settings, which each broker creates itself.
-    pub fn rows(&self) -> Vec<Group> {
+    pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
         let inner = self.inner.read();
         let rows = inner.groups.values().map(|config| inner.row(config));
         rows.filter(|row| !is_as_made(row)).collect()
     }
 
     /// The text of the file for these groups and this broker's system groups.
-    pub fn text_of<'a>(&self, agreed: impl Iterator<Item = &'a Group>) -> String {
-        let mut tables = Tables {
+    pub fn encode_file<'a>(
+        &self,
+        agreed: impl Iterator<Item = &'a SubscriptionGroupRow>,
+    ) -> String {
+        let mut tables = SubscriptionGroupTables {
             data_version: self.inner.read().data_version,
-            ..Tables::default()
+            ..SubscriptionGroupTables::default()
         };
         agreed.for_each(|group| tables.put(group));
-        tables.complete();
+        tables.add_system_groups();
         serde_json::to_string_pretty(&tables.wrapper()).unwrap_or_default()
     }
 
     /// Replaces the tables by the master's (201), except system groups that exist only on this broker. Returns false if
     /// the version is the same.
-    pub fn follow(&self, wrapper: SubscriptionGroupWrapper) -> bool {
+    pub fn sync_from_master(&self, wrapper: SubscriptionGroupWrapper) -> bool {
         let mut inner = self.inner.write();
         if inner.data_version == wrapper.data_version {
             return false;
         }
-        let mut tables = Tables::from(wrapper);
+        let mut tables = SubscriptionGroupTables::from(wrapper);
         for name in SYSTEM_GROUPS {
             if let Some(config) = inner.groups.get(name) {
                 let config = Arc::clone(config);
@@ -205,13 +210,13 @@ impl SubscriptionGroupManager {
     }
 
     /// Copies these tables back from a slave (201), by the same rule as
-    /// [`crate::topic::TopicConfigManager::take_back`].
-    pub fn take_back(&self, wrapper: SubscriptionGroupWrapper, whole: bool) {
+    /// [`crate::topic::TopicConfigManager::recover_from_slave`].
+    pub fn recover_from_slave(&self, wrapper: SubscriptionGroupWrapper, whole: bool) {
         let mut inner = self.inner.write();
         if !whole && inner.data_version.counter >= wrapper.data_version.counter {
             return;
         }
-        let theirs = Tables::from(wrapper);
+        let theirs = SubscriptionGroupTables::from(wrapper);
         inner.forbidden.extend(theirs.forbidden);
         inner.groups.extend(theirs.groups);
         let counter = inner.data_version.counter;
@@ -222,14 +227,14 @@ impl SubscriptionGroupManager {
 
     /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: every member of a dledger
     /// group also deletes the consumer offsets.
-    pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, Refusal> {
+    pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, MetadataCommitError> {
         let mut inner = self.inner.write();
-        self.agreement.propose(Changes {
+        self.agreement.propose(MetadataChanges {
             deleted_groups: vec![DeletedGroup {
                 name: group.to_owned(),
                 offsets,
             }],
-            ..Changes::default()
+            ..MetadataChanges::default()
         })?;
         let removed = inner.remove(group);
         if removed {
@@ -264,7 +269,7 @@ impl SubscriptionGroupManager {
         topic: &str,
         bit: u32,
         forbidden: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MetadataCommitError> {
         let mut inner = self.inner.write();
         let mut row = inner.row(config);
         let bits = row.forbidden.get(topic).copied().unwrap_or(0);
@@ -281,7 +286,8 @@ impl SubscriptionGroupManager {
         } else {
             row.forbidden.insert(topic.to_owned(), changed);
         }
-        self.agreement.propose(Changes::of_groups([row.clone()]))?;
+        self.agreement
+            .propose(MetadataChanges::of_groups([row.clone()]))?;
         tracing::info!(
             group = config.group_name,
             topic,
@@ -308,7 +314,7 @@ impl SubscriptionGroupManager {
         self.save();
     }
 
-    fn changed(&self, inner: &mut Tables) {
+    fn changed(&self, inner: &mut SubscriptionGroupTables) {
         inner.data_version.next_version(self.clock.now_ms());
         self.save();
     }
@@ -327,9 +333,9 @@ impl SubscriptionGroupManager {
     }
 }
 
-impl Tables {
+impl SubscriptionGroupTables {
     /// Adds missing system groups.
-    fn complete(&mut self) {
+    fn add_system_groups(&mut self) {
         for name in SYSTEM_GROUPS {
             self.groups
                 .entry(name.to_owned())
@@ -337,15 +343,15 @@ impl Tables {
         }
     }
 
-    fn row(&self, config: &SubscriptionGroupConfig) -> Group {
+    fn row(&self, config: &SubscriptionGroupConfig) -> SubscriptionGroupRow {
         let forbidden = self.forbidden.get(&config.group_name);
-        Group {
+        SubscriptionGroupRow {
             config: config.clone(),
             forbidden: forbidden.cloned().unwrap_or_default(),
         }
     }
 
-    fn put(&mut self, group: &Group) {
+    fn put(&mut self, group: &SubscriptionGroupRow) {
         let (name, config) = (&group.config.group_name, Arc::new(group.config.clone()));
         self.groups.insert(name.clone(), config);
         self.forbidden.remove(name);
@@ -372,7 +378,7 @@ impl Tables {
     }
 }
 
-impl From<SubscriptionGroupWrapper> for Tables {
+impl From<SubscriptionGroupWrapper> for SubscriptionGroupTables {
     fn from(wrapper: SubscriptionGroupWrapper) -> Self {
         let group = |(name, mut config): (String, SubscriptionGroupConfig)| {
             config.group_name.clone_from(&name);
@@ -391,7 +397,7 @@ impl From<SubscriptionGroupWrapper> for Tables {
 }
 
 /// Whether this is a system group with its default settings.
-fn is_as_made(row: &Group) -> bool {
+fn is_as_made(row: &SubscriptionGroupRow) -> bool {
     let name = row.config.group_name.as_str();
     SYSTEM_GROUPS.contains(&name)
         && row.forbidden.is_empty()
@@ -426,15 +432,15 @@ pub fn validate_group(group: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agreement::OwnFiles;
+    use crate::committer::LocalFileCommitter;
 
     fn manager(folder: &std::path::Path) -> SubscriptionGroupManager {
-        let saver = Arc::new(Saver::start().unwrap());
+        let saver = Arc::new(ConfigFileWriter::start().unwrap());
         SubscriptionGroupManager::load(
             folder.join("subscriptionGroup.json"),
             Arc::clone(&saver),
             Arc::new(store::SystemClock),
-            Arc::new(OwnFiles::new(saver)),
+            Arc::new(LocalFileCommitter::new(saver)),
         )
         .unwrap()
     }

@@ -14,13 +14,13 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
-use store::{Clock, ConsumeQueue, Store};
+use store::{Clock, ConsumeQueue, MessageStore};
 
-pub use self::table::Table;
-use self::table::{Stored, Topics};
-use crate::agreement::{Agreement, Changes, Refusal};
+pub use self::table::TopicTable;
+use self::table::{TopicSet, TopicsFile};
+use crate::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter};
 use crate::config::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
-use crate::config_file::{self, Saver};
+use crate::config_file::{self, ConfigFileWriter};
 use crate::registrar::Registrar;
 use crate::stats::{BrokerStatsManager, GroupStats, TopicStats};
 
@@ -117,12 +117,12 @@ pub struct Topic {
     /// client that then asks for the route finds it.
     announced: AtomicBool,
     /// Created when it is needed, because most of 100,000 topics may never be used.
-    touched: OnceLock<Box<Touched>>,
+    touched: OnceLock<Box<TopicRuntimeState>>,
 }
 
 /// What a topic needs when it gets its first message or reader.
 #[derive(Default)]
-struct Touched {
+struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
     stats: OnceLock<TopicStats>,
     group_stats: RwLock<HashMap<Box<str>, GroupStats>>,
@@ -134,9 +134,9 @@ impl Topic {
         let touched = match before.and_then(|before| before.touched.get()) {
             Some(before) => {
                 let kept = |at| before.queues.get(at).cloned().unwrap_or_default();
-                OnceLock::from(Box::new(Touched {
+                OnceLock::from(Box::new(TopicRuntimeState {
                     queues: (0..queues_of(&config)).map(kept).collect(),
-                    ..Touched::default()
+                    ..TopicRuntimeState::default()
                 }))
             }
             None => OnceLock::new(),
@@ -144,30 +144,30 @@ impl Topic {
         Self {
             may_be_sent_to: may_be_sent_to(&config.topic_name),
             is_compacted: is_compacted(&config),
-            announced: AtomicBool::new(before.is_some_and(Self::is_announced)),
+            announced: AtomicBool::new(before.is_some_and(Self::is_registered)),
             config,
             touched,
         }
     }
 
-    fn touched(&self) -> &Touched {
+    fn touched(&self) -> &TopicRuntimeState {
         self.touched.get_or_init(|| {
-            Box::new(Touched {
+            Box::new(TopicRuntimeState {
                 queues: (0..queues_of(&self.config))
                     .map(|_| OnceLock::new())
                     .collect(),
-                ..Touched::default()
+                ..TopicRuntimeState::default()
             })
         })
     }
 
     /// Whether the name servers know it.
-    pub fn is_announced(&self) -> bool {
+    pub fn is_registered(&self) -> bool {
         self.announced.load(Ordering::Relaxed)
     }
 
     /// Notes that the name servers know the topic, or that answers should not wait for that again.
-    pub fn set_announced(&self) {
+    pub fn set_registered(&self) {
         self.announced.store(true, Ordering::Relaxed);
     }
 
@@ -189,9 +189,9 @@ impl Topic {
     /// A queue of this topic; `None` if the id is out of range. The first call for a queue may read its files.
     pub fn queue(
         &self,
-        store: &Store,
+        store: &MessageStore,
         queue_id: i32,
-    ) -> Option<Result<&Arc<ConsumeQueue>, store::Error>> {
+    ) -> Option<Result<&Arc<ConsumeQueue>, store::StoreError>> {
         let cell = self.touched().queues.get(usize::try_from(queue_id).ok()?)?;
         if let Some(queue) = cell.get() {
             return Some(Ok(queue));
@@ -206,7 +206,7 @@ impl Topic {
     pub fn stats(&self, manager: &BrokerStatsManager) -> &TopicStats {
         self.touched()
             .stats
-            .get_or_init(|| manager.topic(counted_as(&self.config.topic_name)))
+            .get_or_init(|| manager.topic(stats_name(&self.config.topic_name)))
     }
 
     /// Counters of messages that a group has read from this topic.
@@ -215,7 +215,7 @@ impl Topic {
         if let Some(stats) = all.read().get(group) {
             return stats.clone();
         }
-        let stats = manager.group(counted_as(&self.config.topic_name), counted_as(group));
+        let stats = manager.group(stats_name(&self.config.topic_name), stats_name(group));
         all.write().insert(group.into(), stats.clone());
         stats
     }
@@ -223,7 +223,7 @@ impl Topic {
 
 /// The name in the statistics. All light queues are counted together, because there may be very many (upstream
 /// `LmqBrokerStatsManager`).
-fn counted_as(name: &str) -> &str {
+fn stats_name(name: &str) -> &str {
     match store::is_light_queue(name) {
         true => store::LIGHT_QUEUE_PREFIX,
         false => name,
@@ -242,7 +242,7 @@ fn queues_of(config: &TopicConfig) -> usize {
 
 /// The values in a send that are used to create its topic.
 #[derive(Clone, Copy, Debug)]
-pub struct CreateInSend<'a> {
+pub struct AutoCreateTopicParams<'a> {
     /// The topic to create.
     pub topic: &'a str,
     /// The template, normally `TBW102`.
@@ -255,17 +255,17 @@ pub struct CreateInSend<'a> {
 
 /// The table of topics.
 pub struct TopicConfigManager {
-    table: ArcSwap<Table>,
+    table: ArcSwap<TopicTable>,
     /// Held by writers; readers need no lock.
     writing: Mutex<()>,
     system: Box<[String]>,
     /// Whether light queues are served (`enableLmq`).
     serves_light_queues: bool,
     path: PathBuf,
-    saver: Arc<Saver>,
+    saver: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
     registrar: Registrar,
-    agreement: Arc<dyn Agreement>,
+    agreement: Arc<dyn MetadataCommitter>,
 }
 
 impl TopicConfigManager {
@@ -273,21 +273,23 @@ impl TopicConfigManager {
     pub fn load(
         path: PathBuf,
         config: &BrokerConfig,
-        saver: Arc<Saver>,
+        saver: Arc<ConfigFileWriter>,
         clock: Arc<dyn Clock>,
         registrar: Registrar,
-        agreement: Arc<dyn Agreement>,
-    ) -> Result<Self, config_file::Error> {
-        let stored: Option<Stored> = match agreement.starts_empty() {
+        agreement: Arc<dyn MetadataCommitter>,
+    ) -> Result<Self, config_file::ConfigFileError> {
+        let stored: Option<TopicsFile> = match agreement.starts_empty() {
             true => None,
             false => config_file::read(&path)?,
         };
         let stored = stored.unwrap_or_default();
-        let mut topics = Topics::with_capacity(stored.topic_config_table.len());
+        let mut topics = TopicSet::with_capacity(stored.topic_config_table.len());
         for topic in stored.topic_config_table {
-            check_attributes(&topic).map_err(|reason| config_file::Error::Unsupported {
-                path: path.clone(),
-                reason,
+            check_attributes(&topic).map_err(|reason| {
+                config_file::ConfigFileError::Unsupported {
+                    path: path.clone(),
+                    reason,
+                }
             })?;
             topics.put(Arc::new(Topic::new(topic, None)));
         }
@@ -302,11 +304,11 @@ impl TopicConfigManager {
             }
         }
         // The first registration contains all these topics, and clients cannot find the broker before it.
-        topics.iter().for_each(|t| t.set_announced());
+        topics.iter().for_each(|t| t.set_registered());
         let mut version = stored.data_version;
         version.next_version(clock.now_ms());
         Ok(Self {
-            table: ArcSwap::from_pointee(Table::new(topics, version)),
+            table: ArcSwap::from_pointee(TopicTable::new(topics, version)),
             writing: Mutex::new(()),
             system: wanted.into_iter().map(|t| t.topic_name).collect(),
             serves_light_queues: config.enable_lmq,
@@ -319,12 +321,12 @@ impl TopicConfigManager {
     }
 
     /// The current topics.
-    pub fn table(&self) -> arc_swap::Guard<Arc<Table>> {
+    pub fn table(&self) -> arc_swap::Guard<Arc<TopicTable>> {
         self.table.load()
     }
 
     /// The current topics, for longer use.
-    pub fn snapshot(&self) -> Arc<Table> {
+    pub fn snapshot(&self) -> Arc<TopicTable> {
         self.table.load_full()
     }
 
@@ -338,7 +340,7 @@ impl TopicConfigManager {
     pub fn light_queue(&self, topic: &str) -> Option<Arc<Topic>> {
         (self.serves_light_queues && store::is_light_queue(topic)).then(|| {
             let topic = Topic::new(TopicConfig::new(topic, 1, perm::READ | perm::WRITE), None);
-            topic.set_announced();
+            topic.set_registered();
             Arc::new(topic)
         })
     }
@@ -356,7 +358,10 @@ impl TopicConfigManager {
     }
 
     /// Creates or replaces topics, saves and registers them.
-    pub fn update(&self, configs: impl IntoIterator<Item = TopicConfig>) -> Result<(), Refusal> {
+    pub fn update(
+        &self,
+        configs: impl IntoIterator<Item = TopicConfig>,
+    ) -> Result<(), MetadataCommitError> {
         let configs: Vec<TopicConfig> = configs.into_iter().collect();
         if configs.is_empty() {
             return Ok(());
@@ -364,7 +369,7 @@ impl TopicConfigManager {
         let names: Vec<String> = configs.iter().map(|c| c.topic_name.clone()).collect();
         let _writing = self.writing.lock();
         self.agreement
-            .propose(Changes::of_topics(configs.iter().cloned()))?;
+            .propose(MetadataChanges::of_topics(configs.iter().cloned()))?;
         let before = self.table.load_full();
         let mut topics = before.topics.clone();
         for config in configs {
@@ -379,9 +384,9 @@ impl TopicConfigManager {
     /// Creates the topic of a send from the template that the producer names. Returns `None` if that is not allowed.
     pub fn create_in_send(
         &self,
-        request: CreateInSend<'_>,
+        request: AutoCreateTopicParams<'_>,
         remote: SocketAddr,
-    ) -> Result<Option<Arc<Topic>>, Refusal> {
+    ) -> Result<Option<Arc<Topic>>, MetadataCommitError> {
         let _writing = self.writing.lock();
         let before = self.table.load_full();
         if let Some(topic) = before.get(request.topic) {
@@ -425,7 +430,7 @@ impl TopicConfigManager {
         queues: i32,
         perm: i32,
         unit: bool,
-    ) -> Result<Arc<Topic>, Refusal> {
+    ) -> Result<Arc<Topic>, MetadataCommitError> {
         if let Some(topic) = self.get(topic) {
             return Ok(topic);
         }
@@ -448,13 +453,17 @@ impl TopicConfigManager {
     /// Replaces the table by the master's (21), except system topics that exist only on this broker. Returns false if
     /// the version is the same. The queues of a topic that the master has deleted are kept until its messages are
     /// deleted from the log, because the next message shows whether the topic was created again.
-    pub fn follow(&self, version: DataVersion, configs: BTreeMap<String, TopicConfig>) -> bool {
+    pub fn sync_from_master(
+        &self,
+        version: DataVersion,
+        configs: BTreeMap<String, TopicConfig>,
+    ) -> bool {
         let _writing = self.writing.lock();
         let before = self.table.load_full();
         if before.version == version {
             return false;
         }
-        let mut topics = Topics::with_capacity(configs.len());
+        let mut topics = TopicSet::with_capacity(configs.len());
         for (name, mut config) in configs {
             // The name is used for a folder.
             if let Err(reason) = validate_name(&name) {
@@ -464,16 +473,16 @@ impl TopicConfigManager {
             config.topic_name.clone_from(&name);
             topics.put(kept_or_new(before.get(&name), &config));
         }
-        for topic in self.own(&before) {
+        for topic in self.system_topic_configs(&before) {
             topics.put_if_absent(topic);
         }
-        self.store(Table::new(topics, version));
+        self.store(TopicTable::new(topics, version));
         true
     }
 
     /// Copies this broker's table back from a slave (21). `whole`: the broker has lost its own table, so the slave's is
     /// used. Otherwise the table with more changes is used. A topic that exists only on this broker is kept.
-    pub fn take_back(
+    pub fn recover_from_slave(
         &self,
         version: DataVersion,
         configs: BTreeMap<String, TopicConfig>,
@@ -498,12 +507,12 @@ impl TopicConfigManager {
         let mut version = version;
         version.counter = version.counter.max(before.version.counter);
         version.next_version(self.clock.now_ms());
-        self.store(Table::new(topics, version));
+        self.store(TopicTable::new(topics, version));
     }
 
     /// Shows changes that were committed by another leader.
-    pub fn agree(&self, changes: &[Changes]) {
-        if !changes.iter().any(Changes::touches_topics) {
+    pub fn apply_committed(&self, changes: &[MetadataChanges]) {
+        if !changes.iter().any(MetadataChanges::touches_topics) {
             return;
         }
         let _writing = self.writing.lock();
@@ -526,11 +535,11 @@ impl TopicConfigManager {
     pub fn restore(&self, shown: impl FnOnce() -> Vec<TopicConfig>) {
         let _writing = self.writing.lock();
         let before = self.table.load_full();
-        let mut topics = Topics::default();
+        let mut topics = TopicSet::default();
         for config in shown() {
             topics.put(kept_or_new(before.get(&config.topic_name), &config));
         }
-        for topic in self.own(&before) {
+        for topic in self.system_topic_configs(&before) {
             topics.put_if_absent(topic);
         }
         self.publish(&before, topics);
@@ -538,7 +547,10 @@ impl TopicConfigManager {
     }
 
     /// The system topics of this broker with their current settings.
-    fn own<'a>(&'a self, table: &'a Table) -> impl Iterator<Item = &'a Arc<Topic>> {
+    fn system_topic_configs<'a>(
+        &'a self,
+        table: &'a TopicTable,
+    ) -> impl Iterator<Item = &'a Arc<Topic>> {
         self.system.iter().filter_map(|name| table.get(name))
     }
 
@@ -552,9 +564,9 @@ impl TopicConfigManager {
     }
 
     /// The text of the file for these topics and this broker's system topics.
-    pub fn text_of<'a>(&self, agreed: impl Iterator<Item = &'a TopicConfig>) -> String {
+    pub fn encode_file<'a>(&self, agreed: impl Iterator<Item = &'a TopicConfig>) -> String {
         let table = self.table.load();
-        let own = self.own(&table).map(|t| t.config.clone());
+        let own = self.system_topic_configs(&table).map(|t| t.config.clone());
         let wrapper = TopicConfigSerializeWrapper {
             data_version: table.version,
             topic_config_table: own
@@ -567,12 +579,12 @@ impl TopicConfigManager {
     }
 
     /// Removes a topic from the table. Returns false if it does not exist. The caller deletes its queues.
-    pub fn delete(&self, topic: &str) -> Result<bool, Refusal> {
+    pub fn delete(&self, topic: &str) -> Result<bool, MetadataCommitError> {
         let _writing = self.writing.lock();
         // In a dledger group, every member deletes the topic's data when this change is committed.
-        self.agreement.propose(Changes {
+        self.agreement.propose(MetadataChanges {
             deleted_topics: vec![topic.to_owned()],
-            ..Changes::default()
+            ..MetadataChanges::default()
         })?;
         let before = self.table.load_full();
         if before.get(topic).is_none() {
@@ -609,7 +621,7 @@ impl TopicConfigManager {
         // If this is refused, the next registration tries again.
         let proposed = self
             .agreement
-            .propose(Changes::of_topics(changed.iter().cloned()));
+            .propose(MetadataChanges::of_topics(changed.iter().cloned()));
         tracing::info!(?names, ?proposed, "order flags follow the name servers");
         if proposed.is_ok() {
             self.publish(&before, topics);
@@ -618,7 +630,7 @@ impl TopicConfigManager {
 
     /// Updates the template for automatically created topics (TBW102) from `autoCreateTopicEnable` and
     /// `defaultTopicQueueNums`.
-    pub fn follow_template(&self, config: &BrokerConfig) {
+    pub fn update_auto_create_template(&self, config: &BrokerConfig) {
         let wanted = template(config);
         let _writing = self.writing.lock();
         let before = self.table.load_full();
@@ -631,7 +643,7 @@ impl TopicConfigManager {
             return;
         }
         let topic = Arc::new(Topic::new(wanted, existing.map(|t| &**t)));
-        topic.set_announced();
+        topic.set_registered();
         let mut topics = before.topics.clone();
         topics.put(topic);
         self.publish(&before, topics);
@@ -653,9 +665,13 @@ impl TopicConfigManager {
         self.save(self.table.load_full());
     }
 
-    fn insert(&self, before: &Arc<Table>, config: TopicConfig) -> Result<Arc<Topic>, Refusal> {
+    fn insert(
+        &self,
+        before: &Arc<TopicTable>,
+        config: TopicConfig,
+    ) -> Result<Arc<Topic>, MetadataCommitError> {
         self.agreement
-            .propose(Changes::of_topics([config.clone()]))?;
+            .propose(MetadataChanges::of_topics([config.clone()]))?;
         let name = config.topic_name.clone();
         let topic = Arc::new(Topic::new(config, None));
         let mut topics = before.topics.clone();
@@ -665,19 +681,19 @@ impl TopicConfigManager {
         Ok(topic)
     }
 
-    fn publish(&self, before: &Table, topics: Topics) {
+    fn publish(&self, before: &TopicTable, topics: TopicSet) {
         let mut version = before.version;
         version.next_version(self.clock.now_ms());
-        self.store(Table::new(topics, version));
+        self.store(TopicTable::new(topics, version));
     }
 
-    fn store(&self, table: Table) {
+    fn store(&self, table: TopicTable) {
         let table = Arc::new(table);
         self.save(Arc::clone(&table));
         self.table.store(table);
     }
 
-    fn save(&self, table: Arc<Table>) {
+    fn save(&self, table: Arc<TopicTable>) {
         if self.agreement.is_shared() {
             return;
         }
@@ -694,7 +710,7 @@ fn kept_or_new(before: Option<&Arc<Topic>>, config: &TopicConfig) -> Arc<Topic> 
         Some(topic) if topic.config == *config => Arc::clone(topic),
         existing => Arc::new(Topic::new(config.clone(), existing.map(|t| &**t))),
     };
-    topic.set_announced();
+    topic.set_registered();
     topic
 }
 
@@ -841,23 +857,23 @@ mod tests {
     use store::SystemClock;
 
     use super::*;
-    use crate::agreement::OwnFiles;
+    use crate::committer::LocalFileCommitter;
 
-    struct Fixture {
+    struct TopicManagerFixture {
         folder: tempfile::TempDir,
-        saver: Arc<Saver>,
+        saver: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::registrar::Pending,
+        _pending: crate::registrar::RegistrarReceiver,
         registrar: Registrar,
         config: BrokerConfig,
     }
 
-    impl Fixture {
+    impl TopicManagerFixture {
         fn new() -> Self {
             let (registrar, pending) = Registrar::new();
             Self {
                 folder: tempfile::tempdir().unwrap(),
-                saver: Arc::new(Saver::start().unwrap()),
+                saver: Arc::new(ConfigFileWriter::start().unwrap()),
                 _pending: pending,
                 registrar,
                 config: BrokerConfig {
@@ -877,7 +893,7 @@ mod tests {
                 Arc::clone(&self.saver),
                 clock,
                 self.registrar.clone(),
-                Arc::new(OwnFiles::new(Arc::clone(&self.saver))),
+                Arc::new(LocalFileCommitter::new(Arc::clone(&self.saver))),
             )
             .unwrap()
         }
@@ -887,8 +903,8 @@ mod tests {
         topic: &'a str,
         default_topic: &'a str,
         default_queue_nums: i32,
-    ) -> CreateInSend<'a> {
-        CreateInSend {
+    ) -> AutoCreateTopicParams<'a> {
+        AutoCreateTopicParams {
             topic,
             default_topic,
             default_queue_nums,
@@ -924,7 +940,7 @@ mod tests {
 
     #[test]
     fn every_broker_has_its_system_topics() {
-        let topics = Fixture::new().load();
+        let topics = TopicManagerFixture::new().load();
         let shape = |name: &str| {
             topics
                 .get(name)
@@ -951,7 +967,7 @@ mod tests {
 
     #[test]
     fn a_send_creates_after_its_template() {
-        let fixture = Fixture::new();
+        let fixture = TopicManagerFixture::new();
         let topics = fixture.load();
         let before = *topics.table().version();
         let made = topics
@@ -989,12 +1005,12 @@ mod tests {
                 .is_none()
         );
 
-        let closed = Fixture {
+        let closed = TopicManagerFixture {
             config: BrokerConfig {
                 auto_create_topic_enable: false,
                 ..fixture.config.clone()
             },
-            ..Fixture::new()
+            ..TopicManagerFixture::new()
         };
         assert!(
             closed
@@ -1007,7 +1023,7 @@ mod tests {
 
     #[test]
     fn topics_and_their_version_survive_a_restart() {
-        let fixture = Fixture::new();
+        let fixture = TopicManagerFixture::new();
         let topics = fixture.load();
         let ordered = TopicConfig {
             order: true,
@@ -1030,7 +1046,7 @@ mod tests {
 
     #[test]
     fn order_flags_follow_the_name_servers() {
-        let topics = Fixture::new().load();
+        let topics = TopicManagerFixture::new().load();
         let ordered = TopicConfig {
             order: true,
             ..TopicConfig::new("U", 3, 6)

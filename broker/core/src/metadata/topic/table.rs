@@ -15,33 +15,33 @@ use super::Topic;
 
 /// A topic in a set that is searched by name. The name is stored only once, because there may be 100,000 topics.
 #[derive(Clone)]
-struct ByName(Arc<Topic>);
+struct TopicByName(Arc<Topic>);
 
-impl Borrow<str> for ByName {
+impl Borrow<str> for TopicByName {
     fn borrow(&self) -> &str {
         self.0.name()
     }
 }
 
-impl Hash for ByName {
+impl Hash for TopicByName {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.0.name().hash(state);
     }
 }
 
-impl PartialEq for ByName {
+impl PartialEq for TopicByName {
     fn eq(&self, other: &Self) -> bool {
         self.0.name() == other.0.name()
     }
 }
 
-impl Eq for ByName {}
+impl Eq for TopicByName {}
 
 /// Topics by name. Every send and every pull looks for one, and the standard hash function would take most of the time.
 #[derive(Clone, Default)]
-pub(super) struct Topics(HashSet<ByName, RandomState>);
+pub(super) struct TopicSet(HashSet<TopicByName, RandomState>);
 
-impl Topics {
+impl TopicSet {
     pub(super) fn with_capacity(topics: usize) -> Self {
         Self(HashSet::with_capacity_and_hasher(
             topics,
@@ -55,12 +55,12 @@ impl Topics {
 
     /// Adds a topic. It replaces one with the same name.
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
-        self.0.replace(ByName(topic));
+        self.0.replace(TopicByName(topic));
     }
 
     /// Adds a topic if there is none with the same name.
     pub(super) fn put_if_absent(&mut self, topic: &Arc<Topic>) {
-        self.0.insert(ByName(Arc::clone(topic)));
+        self.0.insert(TopicByName(Arc::clone(topic)));
     }
 
     pub(super) fn remove(&mut self, topic: &str) {
@@ -74,15 +74,15 @@ impl Topics {
 
 /// Snapshot of all topics.
 #[derive(Default)]
-pub struct Table {
-    pub(super) topics: Topics,
+pub struct TopicTable {
+    pub(super) topics: TopicSet,
     pub(super) version: DataVersion,
     /// Created when the table is first read in pages, because each page begins where the last one ended.
     sorted: OnceLock<Box<[Arc<Topic>]>>,
 }
 
-impl Table {
-    pub(super) fn new(topics: Topics, version: DataVersion) -> Self {
+impl TopicTable {
+    pub(super) fn new(topics: TopicSet, version: DataVersion) -> Self {
         Self {
             topics,
             version,
@@ -127,9 +127,9 @@ impl Table {
     /// Topics of this table in the format of the file and of request 21: a `TopicConfigSerializeWrapper` without
     /// copies.
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
-        Wrapper {
+        TopicTableWrapper {
             data_version: &self.version,
-            topic_config_table: Rows(topics),
+            topic_config_table: TopicRows(topics),
         }
     }
 }
@@ -138,15 +138,15 @@ impl Table {
 /// would leave many small gaps between the topics.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Stored {
+pub(super) struct TopicsFile {
     pub(super) data_version: DataVersion,
     #[serde(deserialize_with = "rows")]
     pub(super) topic_config_table: Vec<TopicConfig>,
 }
 
 fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, D::Error> {
-    struct Rows;
-    impl<'de> Visitor<'de> for Rows {
+    struct TopicRows;
+    impl<'de> Visitor<'de> for TopicRows {
         type Value = Vec<TopicConfig>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -162,19 +162,19 @@ fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<TopicConfig>, 
             Ok(rows)
         }
     }
-    deserializer.deserialize_map(Rows)
+    deserializer.deserialize_map(TopicRows)
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Wrapper<'a> {
+struct TopicTableWrapper<'a> {
     data_version: &'a DataVersion,
-    topic_config_table: Rows<'a>,
+    topic_config_table: TopicRows<'a>,
 }
 
-struct Rows<'a>(&'a [Arc<Topic>]);
+struct TopicRows<'a>(&'a [Arc<Topic>]);
 
-impl Serialize for Rows<'_> {
+impl Serialize for TopicRows<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|topic| (topic.name(), &topic.config)))
     }

@@ -22,13 +22,13 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
-use self::queue::{Change, Queue};
+use self::queue::{LeaseChange, QueueLeases};
 use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
 
 /// Where a popped message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Source {
+pub enum PopSource {
     /// In the topic itself.
     Topic = 0,
     /// In the group's retry topic for pops of this topic.
@@ -37,7 +37,7 @@ pub enum Source {
     RetryV2 = 2,
 }
 
-impl Source {
+impl PopSource {
     /// The name of the topic in which the messages are stored (upstream `KeyBuilder`).
     pub fn topic<'a>(self, group: &str, topic: &'a str) -> Cow<'a, str> {
         let separator = match self {
@@ -64,30 +64,30 @@ impl Source {
 
 /// A queue from which a group pops messages of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct QueueId {
+pub struct PopQueueId {
     /// Which topic it belongs to.
-    pub source: Source,
+    pub source: PopSource,
     /// Its id there.
     pub id: i32,
 }
 
 /// What one group has popped from one topic.
 #[derive(Debug)]
-pub struct Consumption {
+pub struct GroupTopicLeases {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
     pub topic: Box<str>,
-    book: Mutex<Book>,
+    book: Mutex<LeaseQueues>,
 }
 
-/// The queues of a [`Consumption`].
+/// The queues of a [`GroupTopicLeases`].
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct LeaseQueues {
     /// The leases by queue. A queue that nobody has popped from is missing.
-    pub queues: BTreeMap<QueueId, Queue>,
+    pub queues: BTreeMap<PopQueueId, QueueLeases>,
     /// Queues that a thread reads from disk at the moment, without the lock.
-    pub being_read: HashSet<QueueId>,
+    pub being_read: HashSet<PopQueueId>,
     /// A consumer found only queues that were being read. It must be woken.
     pub missed: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
@@ -96,31 +96,31 @@ pub struct Book {
     closed: bool,
 }
 
-impl Consumption {
+impl GroupTopicLeases {
     /// Locks the book. Returns `None` if it is no longer used, because the leases must be read again from the log.
-    pub fn lock(&self) -> Option<MutexGuard<'_, Book>> {
+    pub fn lock(&self) -> Option<MutexGuard<'_, LeaseQueues>> {
         Some(self.book.lock()).filter(|book| !book.closed)
     }
 }
 
 /// Leases while they are being read from the log.
 #[derive(Debug, Default)]
-pub struct Reading(HashMap<(Box<str>, Box<str>), BTreeMap<QueueId, Queue>>);
+pub struct LeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueueLeases>>);
 
-impl Reading {
+impl LeaseTableLoader {
     /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
     /// Call this in the order of the log.
     pub fn record(
         &mut self,
         body: &[u8],
-        mut applies: impl FnMut(&str, &str, QueueId) -> bool,
-    ) -> Result<(), record::Malformed> {
+        mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
+    ) -> Result<(), record::MalformedLeaseRecord> {
         record::read(body, |group, topic, queue, change| {
             if !applies(group, topic, queue) {
                 return;
             }
             let queues = self.0.entry((group.into(), topic.into())).or_default();
-            if change == Change::CLEARED {
+            if change == LeaseChange::CLEARED {
                 queues.remove(&queue);
             } else {
                 queues.entry(queue).or_default().apply(&change);
@@ -129,7 +129,7 @@ impl Reading {
     }
 
     /// All queues, with group and topic.
-    pub fn queues(&mut self) -> impl Iterator<Item = (&str, &str, QueueId, &mut Queue)> {
+    pub fn queues(&mut self) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueueLeases)> {
         self.0.iter_mut().flat_map(|((group, topic), queues)| {
             let queues = queues.iter_mut();
             queues.map(|(id, queue)| (&**group, &**topic, *id, queue))
@@ -137,13 +137,13 @@ impl Reading {
     }
 }
 
-type Table = HashMap<Box<str>, HashMap<Box<str>, Arc<Consumption>>>;
+type LeasesByGroup = HashMap<Box<str>, HashMap<Box<str>, Arc<GroupTopicLeases>>>;
 
 /// All leases of this broker.
 #[derive(Debug)]
-pub struct Leases {
+pub struct PopLeaseTable {
     /// By group, then by topic.
-    table: RwLock<Table>,
+    table: RwLock<LeasesByGroup>,
     /// Whether the leases were read from the log.
     known: watch::Sender<bool>,
     /// Incremented each time the table is cleared. Leases that were read for an earlier value are ignored.
@@ -151,10 +151,10 @@ pub struct Leases {
     /// Whether there are too many leases.
     is_full: AtomicBool,
     turn: AtomicU32,
-    alarm: Alarm,
+    alarm: ReviveAlarm,
 }
 
-impl Default for Leases {
+impl Default for PopLeaseTable {
     fn default() -> Self {
         Self {
             table: RwLock::default(),
@@ -162,29 +162,29 @@ impl Default for Leases {
             era: Mutex::default(),
             is_full: AtomicBool::new(false),
             turn: AtomicU32::new(0),
-            alarm: Alarm::default(),
+            alarm: ReviveAlarm::default(),
         }
     }
 }
 
 /// Wakes the thread that looks after leases.
 #[derive(Debug, Default)]
-struct Alarm {
+struct ReviveAlarm {
     /// The time for which the thread waits, in ms since 1970; 0 if it must not wait.
     at: Mutex<i64>,
     changed: Condvar,
 }
 
-impl Leases {
+impl PopLeaseTable {
     /// What this group has popped from this topic.
-    pub fn open(&self, group: &str, topic: &str) -> Arc<Consumption> {
+    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicLeases> {
         if let Some(known) = self.find(group, topic) {
             return known;
         }
         let mut table = self.table.write();
         let topics = table.entry(group.into()).or_default();
         let new = || {
-            Arc::new(Consumption {
+            Arc::new(GroupTopicLeases {
                 group: group.into(),
                 topic: topic.into(),
                 book: Mutex::default(),
@@ -194,19 +194,23 @@ impl Leases {
     }
 
     /// The same if the group has popped from the topic.
-    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<Consumption>> {
+    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicLeases>> {
         let table = self.table.read();
         table.get(group)?.get(topic).cloned()
     }
 
     /// All groups and topics.
-    pub fn all(&self) -> Vec<Arc<Consumption>> {
+    pub fn all(&self) -> Vec<Arc<GroupTopicLeases>> {
         let table = self.table.read();
         table.values().flat_map(HashMap::values).cloned().collect()
     }
 
     /// Removes the leases of a group on a topic if `is_done` allows it. The committed offsets then say everything.
-    pub fn remove_if(&self, consumption: &Consumption, is_done: impl FnOnce(&Book) -> bool) {
+    pub fn remove_if(
+        &self,
+        consumption: &GroupTopicLeases,
+        is_done: impl FnOnce(&LeaseQueues) -> bool,
+    ) {
         let mut table = self.table.write();
         let mut book = consumption.book.lock();
         if !book.closed && is_done(&book) {
@@ -221,11 +225,11 @@ impl Leases {
     }
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
-    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, QueueId) -> bool) {
+    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
         // Leases that are being read may include these queues, so they are read again.
         *self.era.lock() += 1;
         for consumption in self.all() {
-            let Consumption { group, topic, book } = &*consumption;
+            let GroupTopicLeases { group, topic, book } = &*consumption;
             book.lock()
                 .queues
                 .retain(|id, _| !is_deleted(group, topic, *id));
@@ -233,18 +237,18 @@ impl Leases {
     }
 
     /// Whether the leases were read from the log.
-    pub fn is_known(&self) -> bool {
+    pub fn is_loaded(&self) -> bool {
         *self.known.borrow()
     }
 
     /// Waits until the leases are read from the log.
-    pub async fn known(&self) {
+    pub async fn wait_loaded(&self) {
         // The sender cannot be dropped during this call.
         let _ = self.known.subscribe().wait_for(|known| *known).await;
     }
 
     /// Clears the table, because the log may change without it. Returns the value that [`Self::replace`] needs.
-    pub fn forget(&self) -> u64 {
+    pub fn invalidate(&self) -> u64 {
         let mut era = self.era.lock();
         *era += 1;
         self.known.send_replace(false);
@@ -252,24 +256,24 @@ impl Leases {
         for consumption in table.values().flat_map(HashMap::values) {
             consumption.book.lock().closed = true;
         }
-        self.ring();
+        self.wake_reviver();
         *era
     }
 
     /// Sets leases that were read from the log. Returns false if the table was cleared since `era`.
-    pub fn replace(&self, reading: Reading, era: u64) -> bool {
+    pub fn replace(&self, reading: LeaseTableLoader, era: u64) -> bool {
         let current = self.era.lock();
         if *current != era {
             return false;
         }
-        let mut table = Table::new();
+        let mut table = LeasesByGroup::new();
         for ((group, topic), queues) in reading.0 {
-            let consumption = Consumption {
+            let consumption = GroupTopicLeases {
                 group: group.clone(),
                 topic: topic.clone(),
-                book: Mutex::new(Book {
+                book: Mutex::new(LeaseQueues {
                     queues,
-                    ..Book::default()
+                    ..LeaseQueues::default()
                 }),
             };
             let topics = table.entry(group).or_default();
@@ -285,7 +289,7 @@ impl Leases {
     }
 
     /// A number for each pop, so that they begin with different queues.
-    pub fn next_turn(&self) -> u32 {
+    pub fn next_round_robin(&self) -> u32 {
         self.turn.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -300,7 +304,7 @@ impl Leases {
     }
 
     /// Tells the thread that a lease ends at this time.
-    pub fn ends_at(&self, until: i64) {
+    pub fn schedule_expiry(&self, until: i64) {
         let mut at = self.alarm.at.lock();
         if until < *at {
             *at = until;
@@ -309,8 +313,8 @@ impl Leases {
     }
 
     /// Wakes the thread at once.
-    pub fn ring(&self) {
-        self.ends_at(0);
+    pub fn wake_reviver(&self) {
+        self.schedule_expiry(0);
     }
 
     /// Announces that the thread will wait until this time. Call this before looking for the next lease that ends, so

@@ -1,18 +1,18 @@
 //! The leases of one queue as plain data: no clock, no lock, no file.
 //!
-//! The functions that decide take `&self` and return a [`Change`]. The caller stores it in the log and passes it to
-//! [`Queue::apply`], which is also how a new master restores the leases.
+//! The functions that decide take `&self` and return a [`LeaseChange`]. The caller stores it in the log and passes it to
+//! [`QueueLeases::apply`], which is also how a new master restores the leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Most messages in a batch, as in upstream. Each has one bit in [`Batch::open`].
+/// Most messages in a batch, as in upstream. Each has one bit in [`LeasedBatch::open`].
 pub const MAX_BATCH: usize = 32;
-/// Limit of entries in [`Queue::moved`]. Further ones are joined with the last one.
+/// Limit of entries in [`QueueLeases::moved`]. Further ones are joined with the last one.
 const MAX_MOVED: usize = 16;
 
 /// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BatchId {
+pub struct PopBatchId {
     /// Queue offset of the first message.
     pub start: i64,
     /// When the batch was handed out, in ms since 1970.
@@ -21,7 +21,7 @@ pub struct BatchId {
 
 /// Messages that were handed out together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch {
+pub struct LeasedBatch {
     /// Nobody else gets the messages before this time, in ms since 1970.
     pub until: i64,
     /// A bit for each message that is not acknowledged.
@@ -29,21 +29,21 @@ pub struct Batch {
     /// The distances of the messages from the first one. Empty if they follow each other.
     pub distances: Box<[u32]>,
     /// Set if the queue is consumed in order.
-    pub order: Option<Box<Order>>,
+    pub order: Option<Box<OrderedBatchInfo>>,
 }
 
 /// What a batch of an ordered queue has in addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Order {
+pub struct OrderedBatchInfo {
     /// Chosen by the consumer. It repeats the id if it did not get the answer.
     pub attempt: Box<str>,
     /// How many times each message was handed out before. Empty if never.
     pub repeats: Box<[u16]>,
 }
 
-impl Batch {
+impl LeasedBatch {
     /// A batch with these messages, whose offsets must ascend. Returns `None` if there are none or too many.
-    pub fn new(offsets: &[i64], until: i64, order: Option<Order>) -> Option<Self> {
+    pub fn new(offsets: &[i64], until: i64, order: Option<OrderedBatchInfo>) -> Option<Self> {
         let first = *offsets.first()?;
         let distances: Result<Box<[u32]>, _> = offsets
             .iter()
@@ -94,7 +94,7 @@ impl Batch {
 
 /// A change of a queue's leases, as it is stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum LeaseChange {
     /// Everything before is void: the offset was reset, or a complete list of the leases follows.
     Restarted {
         /// The next message to hand out.
@@ -103,29 +103,29 @@ pub enum Change {
     /// Messages were handed out.
     Leased {
         /// The batch.
-        id: BatchId,
+        id: PopBatchId,
         /// Its messages.
-        batch: Batch,
+        batch: LeasedBatch,
         /// The next message to hand out.
         next: i64,
     },
     /// Messages were acknowledged, or copied to another topic.
     Released {
         /// Their batch.
-        id: BatchId,
+        id: PopBatchId,
         /// Their bits.
         messages: u32,
     },
 }
 
-impl Change {
+impl LeaseChange {
     /// Leaves a queue as if nobody had popped from it.
     pub const CLEARED: Self = Self::Restarted { next: 0 };
 }
 
 /// What an ordered queue has for a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum OrderedPopDecision {
     /// The messages from this offset on.
     Next(i64),
     /// Messages that were handed out before, with the number of times.
@@ -136,27 +136,27 @@ pub enum Turn {
 
 /// Messages whose lease has ended.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Expired {
+pub struct ExpiredLeases {
     /// The messages of queues without an order, by batch.
-    pub batches: Vec<(BatchId, Vec<i64>)>,
+    pub batches: Vec<(PopBatchId, Vec<i64>)>,
     /// Messages of an ordered queue are available again.
     pub is_free: bool,
 }
 
 /// The leases of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Queue {
+pub struct QueueLeases {
     /// The first message that was never handed out.
     next: i64,
-    batches: BTreeMap<BatchId, Batch>,
+    batches: BTreeMap<PopBatchId, LeasedBatch>,
     /// The batches by the end of their leases. Those of ordered queues are removed when the lease has ended.
-    due: BTreeSet<(i64, BatchId)>,
+    due: BTreeSet<(i64, PopBatchId)>,
     /// Messages that were copied to another topic while the copies are not safe: end of the copies in the log, and the
     /// lowest offset.
     moved: VecDeque<(u64, i64)>,
 }
 
-impl Queue {
+impl QueueLeases {
     /// A queue without leases.
     pub fn new(next: i64) -> Self {
         Self {
@@ -194,7 +194,7 @@ impl Queue {
     }
 
     /// All messages before this offset are acknowledged, or safe in another topic. This is the offset to commit.
-    pub fn floor(&self) -> i64 {
+    pub fn committable_offset(&self) -> i64 {
         let mut floor = self.next;
         for (id, batch) in &self.batches {
             if id.start >= floor {
@@ -213,7 +213,7 @@ impl Queue {
     }
 
     /// When the next lease ends.
-    pub fn due(&self) -> Option<i64> {
+    pub fn next_expiry(&self) -> Option<i64> {
         self.due.first().map(|(until, _)| *until)
     }
 
@@ -223,18 +223,18 @@ impl Queue {
         offsets: &[i64],
         next: i64,
         (pop_time, until): (i64, i64),
-        order: Option<Order>,
-    ) -> Option<Change> {
+        order: Option<OrderedBatchInfo>,
+    ) -> Option<LeaseChange> {
         let start = *offsets.first()?;
-        Some(Change::Leased {
+        Some(LeaseChange::Leased {
             id: self.free_id(start, pop_time),
-            batch: Batch::new(offsets, until, order)?,
+            batch: LeasedBatch::new(offsets, until, order)?,
             next: next.max(self.next),
         })
     }
 
-    fn free_id(&self, start: i64, pop_time: i64) -> BatchId {
-        let mut id = BatchId { start, pop_time };
+    fn free_id(&self, start: i64, pop_time: i64) -> PopBatchId {
+        let mut id = PopBatchId { start, pop_time };
         while self.batches.contains_key(&id) {
             id.pop_time += 1;
         }
@@ -242,9 +242,9 @@ impl Queue {
     }
 
     /// Acknowledges a message. Returns `None` if it is not on lease in this batch.
-    pub fn release(&self, id: BatchId, offset: i64) -> Option<Change> {
+    pub fn release(&self, id: PopBatchId, offset: i64) -> Option<LeaseChange> {
         let bit = self.batches.get(&id)?.bit(id.start, offset)?;
-        Some(Change::Released {
+        Some(LeaseChange::Released {
             id,
             messages: 1 << bit,
         })
@@ -254,52 +254,52 @@ impl Queue {
     /// if the message is not on lease in this batch.
     pub fn extend(
         &self,
-        id: BatchId,
+        id: PopBatchId,
         offset: i64,
         (pop_time, until): (i64, i64),
-    ) -> Option<(BatchId, [Change; 2])> {
+    ) -> Option<(PopBatchId, [LeaseChange; 2])> {
         let batch = self.batches.get(&id)?;
         let bit = batch.bit(id.start, offset)?;
-        let order = batch.order.as_deref().map(|order| Order {
+        let order = batch.order.as_deref().map(|order| OrderedBatchInfo {
             attempt: order.attempt.clone(),
             repeats: Box::new([batch.repeats(bit)]),
         });
-        let released = Change::Released {
+        let released = LeaseChange::Released {
             id,
             messages: 1 << bit,
         };
         let new = self.free_id(offset, pop_time);
-        let leased = Change::Leased {
+        let leased = LeaseChange::Leased {
             id: new,
-            batch: Batch::new(&[offset], until, order)?,
+            batch: LeasedBatch::new(&[offset], until, order)?,
             next: self.next,
         };
         Some((new, [released, leased]))
     }
 
     /// Changes the end of the leases of a whole batch, which keeps its id. Returns `None` if it is completely acknowledged.
-    pub fn renew(&self, id: BatchId, until: i64) -> Option<Change> {
+    pub fn renew(&self, id: PopBatchId, until: i64) -> Option<LeaseChange> {
         let batch = self.batches.get(&id)?.clone();
-        Some(Change::Leased {
+        Some(LeaseChange::Leased {
             id,
-            batch: Batch { until, ..batch },
+            batch: LeasedBatch { until, ..batch },
             next: self.next,
         })
     }
 
     /// What the queue has for a consumer that reads it in order. While messages are on lease, only the consumer that
     /// repeats its last attempt gets them.
-    pub fn turn(&self, attempt: &str, now: i64) -> Turn {
+    pub fn next_ordered(&self, attempt: &str, now: i64) -> OrderedPopDecision {
         if self.batches.is_empty() {
-            return Turn::Next(self.next);
+            return OrderedPopDecision::Next(self.next);
         }
         let is_taken = self.batches.values().any(|batch| batch.until > now);
-        let repeats = |batch: &Batch| {
+        let repeats = |batch: &LeasedBatch| {
             let order = batch.order.as_deref();
             !attempt.is_empty() && order.is_some_and(|order| *order.attempt == *attempt)
         };
         if is_taken && !self.batches.values().any(repeats) {
-            return Turn::Taken;
+            return OrderedPopDecision::Taken;
         }
         let more = u16::from(!is_taken);
         let mut messages: Vec<(i64, u16)> = self
@@ -312,7 +312,7 @@ impl Queue {
             .collect();
         messages.sort_unstable();
         messages.truncate(MAX_BATCH);
-        Turn::Again(messages)
+        OrderedPopDecision::Again(messages)
     }
 
     /// Messages of an ordered queue whose last attempt has ended, by batch: they were handed out
@@ -321,7 +321,7 @@ impl Queue {
         &self,
         now: i64,
         max_retries: i32,
-    ) -> impl Iterator<Item = (BatchId, Vec<i64>)> {
+    ) -> impl Iterator<Item = (PopBatchId, Vec<i64>)> {
         self.batches
             .iter()
             .filter(move |(_, batch)| batch.until <= now)
@@ -336,8 +336,8 @@ impl Queue {
     }
 
     /// Messages whose lease has ended, until about `most` are found.
-    pub fn expired(&mut self, now: i64, most: usize) -> Expired {
-        let mut expired = Expired::default();
+    pub fn expired(&mut self, now: i64, most: usize) -> ExpiredLeases {
+        let mut expired = ExpiredLeases::default();
         let (mut found, mut free) = (0, Vec::new());
         for entry in &self.due {
             let (until, id) = *entry;
@@ -375,7 +375,7 @@ impl Queue {
     }
 
     /// Notes that the log is safe up to this position.
-    pub fn settle(&mut self, safe: u64) {
+    pub fn mark_durable(&mut self, safe: u64) {
         while self.moved.pop_front_if(|(end, _)| *end <= safe).is_some() {}
     }
 
@@ -387,12 +387,12 @@ impl Queue {
     /// Skips everything before this offset, because another consumer of the group has committed it.
     pub fn skip_to(&mut self, offset: i64) {
         let before = self.batches.range(
-            ..BatchId {
+            ..PopBatchId {
                 start: offset,
                 pop_time: i64::MIN,
             },
         );
-        let done: Vec<(BatchId, u32)> = before
+        let done: Vec<(PopBatchId, u32)> = before
             .map(|(id, batch)| {
                 let messages = batch.messages(id.start).filter(|(_, at)| *at < offset);
                 (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
@@ -406,12 +406,12 @@ impl Queue {
     }
 
     /// Removes leases on messages that the queue no longer has, because the log has lost its end.
-    pub fn cut(&mut self, end: i64) {
+    pub fn truncate(&mut self, end: i64) {
         if self.next <= end {
             return;
         }
         self.next = end;
-        let lost: Vec<(BatchId, u32)> = self
+        let lost: Vec<(PopBatchId, u32)> = self
             .batches
             .iter()
             .map(|(id, batch)| {
@@ -440,20 +440,20 @@ impl Queue {
     }
 
     /// The changes that lead to these leases from nothing.
-    pub fn summary(&self) -> impl Iterator<Item = Change> {
-        let batches = self.batches.iter().map(|(id, batch)| Change::Leased {
+    pub fn summary(&self) -> impl Iterator<Item = LeaseChange> {
+        let batches = self.batches.iter().map(|(id, batch)| LeaseChange::Leased {
             id: *id,
             batch: batch.clone(),
             next: self.next,
         });
-        std::iter::once(Change::Restarted { next: self.next }).chain(batches)
+        std::iter::once(LeaseChange::Restarted { next: self.next }).chain(batches)
     }
 
     /// Carries out a change. Parts that do not fit, for example an acknowledgement that comes twice, have no effect.
-    pub fn apply(&mut self, change: &Change) {
+    pub fn apply(&mut self, change: &LeaseChange) {
         match change {
-            Change::Restarted { next } => *self = Self::new(*next),
-            Change::Leased { id, batch, next } => {
+            LeaseChange::Restarted { next } => *self = Self::new(*next),
+            LeaseChange::Leased { id, batch, next } => {
                 if batch.order.is_some() {
                     // A message of an ordered queue is handed out again while its last batch is still here.
                     for (_, offset) in batch.messages(id.start) {
@@ -466,11 +466,11 @@ impl Queue {
                 }
                 self.due.insert((batch.until, *id));
             }
-            Change::Released { id, messages } => self.take(*id, *messages),
+            LeaseChange::Released { id, messages } => self.take(*id, *messages),
         }
     }
 
-    fn take(&mut self, id: BatchId, messages: u32) {
+    fn take(&mut self, id: PopBatchId, messages: u32) {
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.open &= !messages;
             if batch.open == 0 {

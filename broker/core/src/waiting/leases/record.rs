@@ -16,25 +16,25 @@
 //!
 //! Numbers are big-endian.
 
-use super::queue::{Batch, BatchId, Change, MAX_BATCH, Order};
-use super::{QueueId, Source};
+use super::queue::{LeaseChange, LeasedBatch, MAX_BATCH, OrderedBatchInfo, PopBatchId};
+use super::{PopQueueId, PopSource};
 
 const VERSION: u8 = 1;
 
 /// The bytes are not such a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a list of leases")]
-pub struct Malformed;
+pub struct MalformedLeaseRecord;
 
 /// Writes a list of changes.
 #[derive(Debug, Default)]
-pub struct Writer {
+pub struct LeaseRecordWriter {
     body: Vec<u8>,
     /// Group and topic of the last change.
     last: Option<(Box<str>, Box<str>)>,
 }
 
-impl Writer {
+impl LeaseRecordWriter {
     /// Whether nothing was written.
     pub fn is_empty(&self) -> bool {
         self.body.is_empty()
@@ -52,7 +52,7 @@ impl Writer {
     }
 
     /// Appends a change.
-    pub fn push(&mut self, group: &str, topic: &str, queue: QueueId, change: &Change) {
+    pub fn push(&mut self, group: &str, topic: &str, queue: PopQueueId, change: &LeaseChange) {
         if self.body.is_empty() {
             self.body.push(VERSION);
         }
@@ -68,11 +68,11 @@ impl Writer {
         self.body.push(queue.source as u8);
         self.put(&queue.id.to_be_bytes());
         match change {
-            Change::Restarted { next } => {
+            LeaseChange::Restarted { next } => {
                 self.body.push(0);
                 self.put(&next.to_be_bytes());
             }
-            Change::Leased { id, batch, next } => {
+            LeaseChange::Leased { id, batch, next } => {
                 self.body.push(if batch.order.is_some() { 2 } else { 1 });
                 self.id(*id);
                 self.put(&batch.until.to_be_bytes());
@@ -93,7 +93,7 @@ impl Writer {
                     self.put(&order.attempt.as_bytes()[..attempt.into()]);
                 }
             }
-            Change::Released { id, messages } => {
+            LeaseChange::Released { id, messages } => {
                 self.body.push(3);
                 self.id(*id);
                 self.put(&messages.to_be_bytes());
@@ -105,7 +105,7 @@ impl Writer {
         self.body.extend_from_slice(bytes);
     }
 
-    fn id(&mut self, id: BatchId) {
+    fn id(&mut self, id: PopBatchId) {
         self.put(&id.start.to_be_bytes());
         self.put(&id.pop_time.to_be_bytes());
     }
@@ -126,11 +126,11 @@ fn count(entries: usize) -> u8 {
 /// Reads a list of changes. `take` gets the group, the topic, the queue and the change.
 pub fn read(
     body: &[u8],
-    mut take: impl FnMut(&str, &str, QueueId, Change),
-) -> Result<(), Malformed> {
-    let mut fields = Fields(body);
+    mut take: impl FnMut(&str, &str, PopQueueId, LeaseChange),
+) -> Result<(), MalformedLeaseRecord> {
+    let mut fields = LeaseRecordReader(body);
     if fields.byte()? != VERSION {
-        return Err(Malformed);
+        return Err(MalformedLeaseRecord);
     }
     let (mut group, mut topic) = ("", "");
     while !fields.0.is_empty() {
@@ -139,58 +139,61 @@ pub fn read(
             topic = fields.name()?;
         }
         let source = match fields.byte()? {
-            0 => Source::Topic,
-            1 => Source::Retry,
-            2 => Source::RetryV2,
-            _ => return Err(Malformed),
+            0 => PopSource::Topic,
+            1 => PopSource::Retry,
+            2 => PopSource::RetryV2,
+            _ => return Err(MalformedLeaseRecord),
         };
         let id = i32::from_be_bytes(fields.array()?);
         let change = match fields.byte()? {
-            0 => Change::Restarted {
+            0 => LeaseChange::Restarted {
                 next: fields.long()?,
             },
             kind @ (1 | 2) => fields.leased(kind == 2)?,
-            3 => Change::Released {
+            3 => LeaseChange::Released {
                 id: fields.id()?,
                 messages: u32::from_be_bytes(fields.array()?),
             },
-            _ => return Err(Malformed),
+            _ => return Err(MalformedLeaseRecord),
         };
-        take(group, topic, QueueId { source, id }, change);
+        take(group, topic, PopQueueId { source, id }, change);
     }
     Ok(())
 }
 
-struct Fields<'a>(&'a [u8]);
+struct LeaseRecordReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (value, rest) = self.0.split_first_chunk().ok_or(Malformed)?;
+impl<'a> LeaseRecordReader<'a> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedLeaseRecord> {
+        let (value, rest) = self.0.split_first_chunk().ok_or(MalformedLeaseRecord)?;
         self.0 = rest;
         Ok(*value)
     }
 
-    fn byte(&mut self) -> Result<u8, Malformed> {
+    fn byte(&mut self) -> Result<u8, MalformedLeaseRecord> {
         self.array().map(|[byte]| byte)
     }
 
-    fn long(&mut self) -> Result<i64, Malformed> {
+    fn long(&mut self) -> Result<i64, MalformedLeaseRecord> {
         self.array().map(i64::from_be_bytes)
     }
 
-    fn text(&mut self, length: usize) -> Result<&'a str, Malformed> {
-        let (text, rest) = self.0.split_at_checked(length).ok_or(Malformed)?;
+    fn text(&mut self, length: usize) -> Result<&'a str, MalformedLeaseRecord> {
+        let (text, rest) = self
+            .0
+            .split_at_checked(length)
+            .ok_or(MalformedLeaseRecord)?;
         self.0 = rest;
-        std::str::from_utf8(text).map_err(|_| Malformed)
+        std::str::from_utf8(text).map_err(|_| MalformedLeaseRecord)
     }
 
-    fn name(&mut self) -> Result<&'a str, Malformed> {
+    fn name(&mut self) -> Result<&'a str, MalformedLeaseRecord> {
         let length = u16::from_be_bytes(self.array()?);
         self.text(length.into())
     }
 
-    fn id(&mut self) -> Result<BatchId, Malformed> {
-        Ok(BatchId {
+    fn id(&mut self) -> Result<PopBatchId, MalformedLeaseRecord> {
+        Ok(PopBatchId {
             start: self.long()?,
             pop_time: self.long()?,
         })
@@ -198,16 +201,16 @@ impl<'a> Fields<'a> {
 
     fn list<T>(
         &mut self,
-        mut entry: impl FnMut(&mut Self) -> Result<T, Malformed>,
-    ) -> Result<Box<[T]>, Malformed> {
+        mut entry: impl FnMut(&mut Self) -> Result<T, MalformedLeaseRecord>,
+    ) -> Result<Box<[T]>, MalformedLeaseRecord> {
         let count = self.byte()?;
         if usize::from(count) > MAX_BATCH {
-            return Err(Malformed);
+            return Err(MalformedLeaseRecord);
         }
         (0..count).map(|_| entry(self)).collect()
     }
 
-    fn leased(&mut self, is_ordered: bool) -> Result<Change, Malformed> {
+    fn leased(&mut self, is_ordered: bool) -> Result<LeaseChange, MalformedLeaseRecord> {
         let id = self.id()?;
         let until = self.long()?;
         let open = u32::from_be_bytes(self.array()?);
@@ -218,21 +221,21 @@ impl<'a> Fields<'a> {
                 let repeats = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
                 let length = self.byte()?;
                 let attempt = self.text(length.into())?.into();
-                Some(Box::new(Order { attempt, repeats }))
+                Some(Box::new(OrderedBatchInfo { attempt, repeats }))
             }
             false => None,
         };
         // Offsets near the highest number could not be added up.
         let fits = (0..=i64::MAX / 2).contains(&id.start) && open != 0;
         if !fits {
-            return Err(Malformed);
+            return Err(MalformedLeaseRecord);
         }
-        let batch = Batch {
+        let batch = LeasedBatch {
             until,
             open,
             distances,
             order,
         };
-        Ok(Change::Leased { id, batch, next })
+        Ok(LeaseChange::Leased { id, batch, next })
     }
 }

@@ -1,30 +1,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::queue::*;
-use super::record::{Malformed, Writer, read};
+use super::record::{LeaseRecordWriter, MalformedLeaseRecord, read};
 use super::*;
 
-const TOPIC: QueueId = QueueId {
-    source: Source::Topic,
+const TOPIC: PopQueueId = PopQueueId {
+    source: PopSource::Topic,
     id: 0,
 };
-const RETRY: QueueId = QueueId {
-    source: Source::Retry,
+const RETRY: PopQueueId = PopQueueId {
+    source: PopSource::Retry,
     id: 0,
 };
 const INVISIBLE: i64 = 1_000;
 
-fn leased(queue: &mut Queue, offsets: &[i64], next: i64, now: i64) -> BatchId {
+fn leased(queue: &mut QueueLeases, offsets: &[i64], next: i64, now: i64) -> PopBatchId {
     let change = queue.lease(offsets, next, (now, now + INVISIBLE), None);
     let change = change.unwrap();
     queue.apply(&change);
     match change {
-        Change::Leased { id, .. } => id,
+        LeaseChange::Leased { id, .. } => id,
         other => panic!("{other:?}"),
     }
 }
 
-fn release(queue: &mut Queue, id: BatchId, offset: i64) -> bool {
+fn release(queue: &mut QueueLeases, id: PopBatchId, offset: i64) -> bool {
     let change = queue.release(id, offset);
     change.iter().for_each(|change| queue.apply(change));
     change.is_some()
@@ -32,89 +32,98 @@ fn release(queue: &mut Queue, id: BatchId, offset: i64) -> bool {
 
 #[test]
 fn the_floor_is_the_first_message_that_is_not_acknowledged() {
-    let mut queue = Queue::new(10);
+    let mut queue = QueueLeases::new(10);
     let first = leased(&mut queue, &[10, 12, 15], 16, 0);
     let second = leased(&mut queue, &[16, 17], 20, 0);
-    assert_eq!((queue.next(), queue.floor(), queue.messages()), (20, 10, 5));
+    assert_eq!(
+        (queue.next(), queue.committable_offset(), queue.messages()),
+        (20, 10, 5)
+    );
     assert!(!release(&mut queue, first, 11), "it was filtered out");
     assert!(release(&mut queue, first, 10));
     assert!(!release(&mut queue, first, 10), "twice");
-    assert_eq!(queue.floor(), 12);
+    assert_eq!(queue.committable_offset(), 12);
     assert!(release(&mut queue, second, 16));
     // The lease of this message gets longer, and its old id is void.
     let (longer, changes) = queue.extend(first, 12, (500, 5_000)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
     assert!(!release(&mut queue, first, 12));
     assert!(release(&mut queue, first, 15));
-    assert_eq!((queue.floor(), queue.due()), (12, Some(INVISIBLE)));
+    assert_eq!(
+        (queue.committable_offset(), queue.next_expiry()),
+        (12, Some(INVISIBLE))
+    );
     assert!(release(&mut queue, longer, 12));
-    assert_eq!(queue.floor(), 17);
+    assert_eq!(queue.committable_offset(), 17);
     assert!(release(&mut queue, second, 17));
     assert!(queue.is_idle());
-    assert_eq!((queue.floor(), queue.due()), (20, None));
+    assert_eq!(
+        (queue.committable_offset(), queue.next_expiry()),
+        (20, None)
+    );
 }
 
 #[test]
 fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
-    let mut queue = Queue::new(0);
+    let mut queue = QueueLeases::new(0);
     let id = leased(&mut queue, &[0, 1], 2, 0);
-    assert_eq!(queue.expired(INVISIBLE - 1, 9), Expired::default());
+    assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredLeases::default());
     let expired = queue.expired(INVISIBLE, 9);
     assert_eq!(expired.batches, [(id, vec![0, 1])]);
-    queue.apply(&Change::Released { id, messages: 3 });
+    queue.apply(&LeaseChange::Released { id, messages: 3 });
     queue.moved(0, 700);
-    queue.settle(699);
-    assert_eq!((queue.floor(), queue.is_idle()), (0, false));
-    queue.settle(700);
-    assert_eq!((queue.floor(), queue.is_idle()), (2, true));
+    queue.mark_durable(699);
+    assert_eq!((queue.committable_offset(), queue.is_idle()), (0, false));
+    queue.mark_durable(700);
+    assert_eq!((queue.committable_offset(), queue.is_idle()), (2, true));
     for end in 0..100 {
         queue.moved(end, end as u64);
     }
-    assert!(queue.floor() == 0 && queue != Queue::new(2));
-    queue.settle(99);
-    assert_eq!(queue, Queue::new(2));
+    assert!(queue.committable_offset() == 0 && queue != QueueLeases::new(2));
+    queue.mark_durable(99);
+    assert_eq!(queue, QueueLeases::new(2));
 }
 
 #[test]
 fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
-    let mut queue = Queue::new(0);
+    let mut queue = QueueLeases::new(0);
     let first = leased(&mut queue, &[0, 1, 2, 3], 4, 0);
     leased(&mut queue, &[4, 5], 6, 0);
     queue.skip_to(2);
-    assert_eq!((queue.floor(), queue.messages()), (2, 4));
+    assert_eq!((queue.committable_offset(), queue.messages()), (2, 4));
     assert!(release(&mut queue, first, 3));
     queue.skip_to(9);
-    assert_eq!(queue, Queue::new(9));
+    assert_eq!(queue, QueueLeases::new(9));
     leased(&mut queue, &[9, 10], 11, 0);
-    queue.cut(10);
+    queue.truncate(10);
     assert_eq!((queue.next(), queue.messages()), (10, 1));
 }
 
 #[test]
 fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
-    let mut queue = Queue::new(0);
-    assert_eq!(queue.turn("a", 0), Turn::Next(0));
+    let mut queue = QueueLeases::new(0);
+    assert_eq!(queue.next_ordered("a", 0), OrderedPopDecision::Next(0));
     let order = |attempt: &str, repeats: &[u16]| {
-        Some(Order {
+        Some(OrderedBatchInfo {
             attempt: attempt.into(),
             repeats: repeats.into(),
         })
     };
     let change = queue.lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
     queue.apply(&change.unwrap());
-    assert_eq!(queue.turn("b", 1), Turn::Taken);
-    assert_eq!(queue.turn("", 1), Turn::Taken);
+    assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Taken);
+    assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Taken);
     // The consumer did not get the answer.
     let again = vec![(0, 0), (1, 0), (2, 0)];
-    assert_eq!(queue.turn("a", 1), Turn::Again(again));
+    assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
     let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
     queue.apply(&change.unwrap());
     let (old, new) = (
-        BatchId {
+        PopBatchId {
             start: 0,
             pop_time: 0,
         },
-        BatchId {
+        PopBatchId {
             start: 0,
             pop_time: 1,
         },
@@ -126,10 +135,13 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     changes.iter().for_each(|change| queue.apply(change));
     let expired = queue.expired(INVISIBLE, 9);
     assert!(expired.is_free && expired.batches.is_empty());
-    assert_eq!(queue.turn("b", INVISIBLE), Turn::Taken);
     assert_eq!(
-        queue.turn("b", 3 * INVISIBLE),
-        Turn::Again(vec![(0, 1), (2, 1)])
+        queue.next_ordered("b", INVISIBLE),
+        OrderedPopDecision::Taken
+    );
+    assert_eq!(
+        queue.next_ordered("b", 3 * INVISIBLE),
+        OrderedPopDecision::Again(vec![(0, 1), (2, 1)])
     );
     // The group is no longer ordered.
     queue.forget_order();
@@ -138,22 +150,22 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
 
 #[test]
 fn records_are_read_back_and_damaged_ones_are_refused() {
-    let id = BatchId {
+    let id = PopBatchId {
         start: 7,
         pop_time: 1_797_550_880_095,
     };
-    let batch = |offsets: &[i64], order| Batch::new(offsets, 99, order).unwrap();
-    let order = Order {
+    let batch = |offsets: &[i64], order| LeasedBatch::new(offsets, 99, order).unwrap();
+    let order = OrderedBatchInfo {
         attempt: "attempt".into(),
         repeats: Box::new([0, 3]),
     };
     let changes = [
-        ("G", "T", TOPIC, Change::Restarted { next: 7 }),
+        ("G", "T", TOPIC, LeaseChange::Restarted { next: 7 }),
         (
             "G",
             "T",
             RETRY,
-            Change::Leased {
+            LeaseChange::Leased {
                 id,
                 batch: batch(&[7, 9, 700], None),
                 next: 701,
@@ -163,15 +175,15 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
             "G",
             "U",
             TOPIC,
-            Change::Leased {
+            LeaseChange::Leased {
                 id,
                 batch: batch(&[7, 8], Some(order)),
                 next: 9,
             },
         ),
-        ("H", "U", TOPIC, Change::Released { id, messages: 5 }),
+        ("H", "U", TOPIC, LeaseChange::Released { id, messages: 5 }),
     ];
-    let mut writer = Writer::default();
+    let mut writer = LeaseRecordWriter::default();
     for (group, topic, queue, change) in &changes {
         writer.push(group, topic, *queue, change);
     }
@@ -188,34 +200,34 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
         // Some cuts lie between two changes.
         let _ = read(&body[..cut], |_, _, _, _| {});
     }
-    assert_eq!(read(b"", |_, _, _, _| {}), Err(Malformed));
+    assert_eq!(read(b"", |_, _, _, _| {}), Err(MalformedLeaseRecord));
     for at in 0..body.len() {
         let mut damaged = body.clone();
         damaged[at] ^= 0x95;
-        let mut queue = Queue::default();
+        let mut queue = QueueLeases::default();
         let _ = read(&damaged, |_, _, _, change| queue.apply(&change));
-        let _ = (queue.floor(), queue.expired(i64::MAX, 99));
+        let _ = (queue.committable_offset(), queue.expired(i64::MAX, 99));
     }
 }
 
 #[test]
 fn the_retry_topic_of_a_pop_names_group_and_topic() {
-    assert_eq!(Source::Retry.topic("G", "T"), "%RETRY%G_T");
-    assert_eq!(Source::RetryV2.topic("G", "T"), "%RETRY%G+T");
-    for source in [Source::Topic, Source::Retry, Source::RetryV2] {
+    assert_eq!(PopSource::Retry.topic("G", "T"), "%RETRY%G_T");
+    assert_eq!(PopSource::RetryV2.topic("G", "T"), "%RETRY%G+T");
+    for source in [PopSource::Topic, PopSource::Retry, PopSource::RetryV2] {
         let stored = source.topic("a_b", "c_d").into_owned();
         assert_eq!(source.original("a_b", &stored), Some("c_d"));
     }
-    assert_eq!(Source::Retry.original("G", "T"), None);
+    assert_eq!(PopSource::Retry.original("G", "T"), None);
 }
 
 #[test]
 fn leases_are_void_when_they_must_be_read_again() {
-    let leases = Leases::default();
-    let late = leases.forget();
-    let era = leases.forget();
-    assert!(!leases.replace(Reading::default(), late));
-    assert!(leases.replace(Reading::default(), era) && leases.is_known());
+    let leases = PopLeaseTable::default();
+    let late = leases.invalidate();
+    let era = leases.invalidate();
+    assert!(!leases.replace(LeaseTableLoader::default(), late));
+    assert!(leases.replace(LeaseTableLoader::default(), era) && leases.is_loaded());
     let consumption = leases.open("G", "T");
     assert!(consumption.lock().is_some());
     assert!(Arc::ptr_eq(&consumption, &leases.open("G", "T")));
@@ -224,20 +236,20 @@ fn leases_are_void_when_they_must_be_read_again() {
     leases.remove_if(&consumption, |_| true);
     assert!(consumption.lock().is_none() && leases.find("G", "T").is_none());
     let consumption = leases.open("G", "T");
-    leases.forget();
-    assert!(consumption.lock().is_none() && !leases.is_known());
+    leases.invalidate();
+    assert!(consumption.lock().is_none() && !leases.is_loaded());
 }
 
 #[test]
 fn a_million_messages_on_lease_need_little_memory() {
-    let mut queue = Queue::new(0);
+    let mut queue = QueueLeases::new(0);
     for batch in 0..31_250 {
         let offsets: Vec<i64> = (batch * 32..(batch + 1) * 32).collect();
         leased(&mut queue, &offsets, (batch + 1) * 32, batch);
     }
     assert_eq!((queue.messages(), queue.batches()), (1_000_000, 31_250));
     // Each batch is in two ordered maps, whose nodes are at least half full.
-    let entry = size_of::<(BatchId, Batch)>() + size_of::<(i64, BatchId)>();
+    let entry = size_of::<(PopBatchId, LeasedBatch)>() + size_of::<(i64, PopBatchId)>();
     assert!(entry <= 88, "{entry} bytes");
 }
 
@@ -245,17 +257,17 @@ fn a_million_messages_on_lease_need_little_memory() {
 // the log, and changes of the master. A simple model knows what each message is.
 
 /// What the log has.
-enum Item {
+enum SimLogRecord {
     /// A message and its queue.
-    Message(QueueId, u32),
+    Message(PopQueueId, u32),
     Leases(Vec<u8>),
 }
 
 /// A stored message: its queue and its offset there.
-type Place = (QueueId, i64);
+type MessagePosition = (PopQueueId, i64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Simple {
+enum ModelLeaseState {
     Free,
     /// On lease until this time.
     Leased(i64),
@@ -263,37 +275,37 @@ enum Simple {
 }
 
 /// What a consumer holds.
-struct Held {
-    place: Place,
-    batch: BatchId,
+struct HeldLease {
+    place: MessagePosition,
+    batch: PopBatchId,
     message: u32,
 }
 
-struct World {
+struct LeaseSimulation {
     random: u64,
     now: i64,
-    log: Vec<Item>,
+    log: Vec<SimLogRecord>,
     /// Everything before this position survives a crash.
     safe: usize,
-    queues: BTreeMap<QueueId, Queue>,
+    queues: BTreeMap<PopQueueId, QueueLeases>,
     /// The committed offsets in the file.
-    saved: BTreeMap<QueueId, i64>,
+    saved: BTreeMap<PopQueueId, i64>,
     /// Position in the log from which the leases are read.
     begin: usize,
-    simple: BTreeMap<Place, Simple>,
+    simple: BTreeMap<MessagePosition, ModelLeaseState>,
     /// Messages that a consumer has acknowledged at least once, or that nobody wants.
     done: BTreeSet<u32>,
-    held: Vec<Held>,
+    held: Vec<HeldLease>,
 }
 
-impl World {
+impl LeaseSimulation {
     fn new(seed: u64) -> Self {
         Self {
             random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             now: 1,
             log: Vec::new(),
             safe: 0,
-            queues: BTreeMap::from([(TOPIC, Queue::new(0)), (RETRY, Queue::new(0))]),
+            queues: BTreeMap::from([(TOPIC, QueueLeases::new(0)), (RETRY, QueueLeases::new(0))]),
             saved: BTreeMap::from([(TOPIC, 0), (RETRY, 0)]),
             begin: 0,
             simple: BTreeMap::new(),
@@ -309,28 +321,28 @@ impl World {
         (self.random % limit as u64) as usize
     }
 
-    fn content(&self, queue: QueueId) -> Vec<u32> {
-        let of_queue = |item: &Item| match item {
-            Item::Message(id, message) if *id == queue => Some(*message),
+    fn content(&self, queue: PopQueueId) -> Vec<u32> {
+        let of_queue = |item: &SimLogRecord| match item {
+            SimLogRecord::Message(id, message) if *id == queue => Some(*message),
             _ => None,
         };
         self.log.iter().filter_map(of_queue).collect()
     }
 
-    fn put(&mut self, queue: QueueId, message: u32) {
+    fn put(&mut self, queue: PopQueueId, message: u32) {
         let offset = self.content(queue).len() as i64;
-        self.log.push(Item::Message(queue, message));
-        self.simple.insert((queue, offset), Simple::Free);
+        self.log.push(SimLogRecord::Message(queue, message));
+        self.simple.insert((queue, offset), ModelLeaseState::Free);
     }
 
     /// Stores the changes and carries them out.
-    fn change(&mut self, queue: QueueId, changes: &[Change]) {
-        let mut writer = Writer::default();
+    fn change(&mut self, queue: PopQueueId, changes: &[LeaseChange]) {
+        let mut writer = LeaseRecordWriter::default();
         for change in changes {
             writer.push("G", "T", queue, change);
             self.queues.get_mut(&queue).unwrap().apply(change);
         }
-        self.log.push(Item::Leases(writer.take()));
+        self.log.push(SimLogRecord::Leases(writer.take()));
     }
 
     fn pop(&mut self) {
@@ -348,7 +360,7 @@ impl World {
             if filter > 0 || !message.is_multiple_of(5) {
                 offsets.push(offset);
             } else {
-                self.simple.insert((id, offset), Simple::Done);
+                self.simple.insert((id, offset), ModelLeaseState::Done);
                 self.done.insert(*message);
             }
         }
@@ -359,14 +371,14 @@ impl World {
             return;
         };
         self.change(id, std::slice::from_ref(&change));
-        let Change::Leased { id: batch, .. } = change else {
+        let LeaseChange::Leased { id: batch, .. } = change else {
             panic!("{change:?}");
         };
         for offset in offsets {
             let place = (id, offset);
-            let before = self.simple.insert(place, Simple::Leased(until));
-            assert_eq!(before, Some(Simple::Free), "{place:?}");
-            self.held.push(Held {
+            let before = self.simple.insert(place, ModelLeaseState::Leased(until));
+            assert_eq!(before, Some(ModelLeaseState::Free), "{place:?}");
+            self.held.push(HeldLease {
                 place,
                 batch,
                 message: content[offset as usize],
@@ -379,17 +391,17 @@ impl World {
             return;
         }
         let at = self.below(self.held.len());
-        let Held {
+        let HeldLease {
             place,
             batch,
             message,
         } = self.held.swap_remove(at);
         let change = self.queues[&place.0].release(batch, place.1);
-        let is_leased = matches!(self.simple[&place], Simple::Leased(_));
+        let is_leased = matches!(self.simple[&place], ModelLeaseState::Leased(_));
         assert_eq!(change.is_some(), is_leased, "{place:?}");
         if let Some(change) = change {
             self.change(place.0, &[change]);
-            self.simple.insert(place, Simple::Done);
+            self.simple.insert(place, ModelLeaseState::Done);
             self.done.insert(message);
         }
     }
@@ -399,13 +411,13 @@ impl World {
             return;
         }
         let at = self.below(self.held.len());
-        let Held { place, batch, .. } = self.held[at];
+        let HeldLease { place, batch, .. } = self.held[at];
         let until = self.now + self.below(3) as i64 * INVISIBLE;
         let times = (self.now, until);
         if let Some((batch, changes)) = self.queues[&place.0].extend(batch, place.1, times) {
             self.change(place.0, &changes);
             self.held[at].batch = batch;
-            self.simple.insert(place, Simple::Leased(until));
+            self.simple.insert(place, ModelLeaseState::Leased(until));
         }
     }
 
@@ -418,12 +430,14 @@ impl World {
                 // The copies come first: if the log ends between them, the messages are still on lease.
                 for offset in &offsets {
                     self.put(RETRY, content[*offset as usize]);
-                    let before = self.simple.insert((id, *offset), Simple::Done);
-                    assert!(matches!(before, Some(Simple::Leased(until)) if until <= self.now));
+                    let before = self.simple.insert((id, *offset), ModelLeaseState::Done);
+                    assert!(
+                        matches!(before, Some(ModelLeaseState::Leased(until)) if until <= self.now)
+                    );
                 }
                 let queue = &self.queues[&id];
                 let released = offsets.iter().map(|at| queue.release(batch, *at).unwrap());
-                let released: Vec<Change> = released.collect();
+                let released: Vec<LeaseChange> = released.collect();
                 self.change(id, &released);
                 let end = self.log.len() as u64;
                 self.queues.get_mut(&id).unwrap().moved(offsets[0], end);
@@ -435,7 +449,7 @@ impl World {
     fn summarize(&mut self) {
         let begin = self.log.len();
         for id in [TOPIC, RETRY] {
-            let summary: Vec<Change> = self.queues[&id].summary().collect();
+            let summary: Vec<LeaseChange> = self.queues[&id].summary().collect();
             self.change(id, &summary);
         }
         self.safe = self.log.len();
@@ -445,8 +459,8 @@ impl World {
 
     fn save(&mut self) {
         for (id, queue) in &mut self.queues {
-            queue.settle(self.safe as u64);
-            self.saved.insert(*id, queue.floor());
+            queue.mark_durable(self.safe as u64);
+            self.saved.insert(*id, queue.committable_offset());
         }
     }
 
@@ -462,9 +476,9 @@ impl World {
         // It first waits until everything that it has is on disk.
         self.safe = self.log.len();
         let before = std::mem::take(&mut self.queues);
-        let mut reading = Reading::default();
+        let mut reading = LeaseTableLoader::default();
         for item in &self.log[self.begin..] {
-            if let Item::Leases(body) = item {
+            if let SimLogRecord::Leases(body) = item {
                 reading.record(body, |_, _, _| true).unwrap();
             }
         }
@@ -476,28 +490,28 @@ impl World {
             let end = content.len() as i64;
             // Offsets beyond the end of their queue are corrected before.
             let committed = self.saved[&id].min(end);
-            let queue = self.queues.entry(id).or_insert(Queue::new(committed));
+            let queue = self.queues.entry(id).or_insert(QueueLeases::new(committed));
             queue.skip_to(committed);
-            queue.cut(end);
+            queue.truncate(end);
             if !loses {
                 assert_eq!(queue.messages(), before[&id].messages(), "{id:?}");
-                assert_eq!(queue.due(), before[&id].due(), "{id:?}");
+                assert_eq!(queue.next_expiry(), before[&id].next_expiry(), "{id:?}");
             }
             // What was not wanted may be looked at again.
             self.simple
                 .retain(|place, _| place.0 != id || place.1 < queue.next());
             for offset in queue.next()..end {
-                self.simple.insert((id, offset), Simple::Free);
+                self.simple.insert((id, offset), ModelLeaseState::Free);
             }
             if !loses {
                 continue;
             }
             self.held.retain(|held| held.place.0 != id);
             for offset in 0..queue.next() {
-                self.simple.insert((id, offset), Simple::Done);
+                self.simple.insert((id, offset), ModelLeaseState::Done);
             }
             for change in queue.summary() {
-                let Change::Leased {
+                let LeaseChange::Leased {
                     id: batch,
                     batch: messages,
                     ..
@@ -507,8 +521,9 @@ impl World {
                 };
                 for (_, offset) in messages.messages(batch.start) {
                     let place = (id, offset);
-                    self.simple.insert(place, Simple::Leased(messages.until));
-                    self.held.push(Held {
+                    self.simple
+                        .insert(place, ModelLeaseState::Leased(messages.until));
+                    self.held.push(HeldLease {
                         place,
                         batch,
                         message: content[offset as usize],
@@ -546,7 +561,11 @@ impl World {
             }
         }
         // Everything that is still there is consumed.
-        while self.simple.values().any(|state| *state != Simple::Done) {
+        while self
+            .simple
+            .values()
+            .any(|state| *state != ModelLeaseState::Done)
+        {
             self.now += INVISIBLE;
             self.expire();
             self.pop();
@@ -568,7 +587,7 @@ impl World {
 #[test]
 fn every_message_is_consumed_whatever_happens_to_the_master() {
     for seed in 0..100 {
-        let run = std::panic::catch_unwind(|| World::new(seed).run(300));
+        let run = std::panic::catch_unwind(|| LeaseSimulation::new(seed).run(300));
         assert!(run.is_ok(), "seed {seed}");
     }
 }

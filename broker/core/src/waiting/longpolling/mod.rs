@@ -20,17 +20,17 @@ use protocol::SerializeType;
 use protocol::command::ReplyKey;
 use remoting::Connection;
 use smallvec::SmallVec;
-use store::{Arrival, ConsumeQueue, GetRequest, Store};
+use store::{ConsumeQueue, GetMessageRequest, MessageArrival, MessageStore};
 use tokio::sync::Notify;
 
-use crate::filter::Filter;
+use crate::filter::SubscriptionFilter;
 use crate::topic::Topic;
 
-pub use self::pops::{WaitingPop, Wanted};
+pub use self::pops::{PopInterest, SuspendedPopGuard};
 
 /// A waiting pop in [`PullRequestHoldService::count`]; pulls count one. So the thread that has new messages reads only
 /// one number to see that nobody waits.
-const A_POP: usize = 1 << 32;
+const POP_COUNT_UNIT: usize = 1 << 32;
 
 /// Identifies a queue by its address. The address is valid while a pull has a reference to the queue.
 type QueueKey = usize;
@@ -56,7 +56,7 @@ pub struct PullJob {
     /// Most bytes of one answer.
     pub max_bytes: usize,
     /// The filter of the subscription.
-    pub filter: Filter,
+    pub filter: SubscriptionFilter,
     /// How long it may wait for a message.
     pub suspend: Option<Duration>,
     /// Broker ids that the answer suggests for the next pull: `(if the consumer is slow, otherwise)`.
@@ -74,8 +74,8 @@ impl PullJob {
     }
 
     /// The request to the store.
-    pub fn request(&self) -> GetRequest<'_> {
-        GetRequest {
+    pub fn request(&self) -> GetMessageRequest<'_> {
+        GetMessageRequest {
             topic: self.topic.name(),
             queue_id: self.queue.queue_id(),
             offset: self.offset,
@@ -87,7 +87,7 @@ impl PullJob {
 }
 
 /// A waiting pull.
-pub struct Held {
+pub struct SuspendedPull {
     /// The connection for the answer.
     pub connection: Arc<Connection>,
     /// The pull.
@@ -97,9 +97,9 @@ pub struct Held {
 }
 
 #[derive(Default)]
-struct Table {
+struct SuspendedPullTable {
     next_id: u64,
-    queues: HashMap<QueueKey, Vec<Held>>,
+    queues: HashMap<QueueKey, Vec<SuspendedPull>>,
     deadlines: BTreeMap<(Instant, u64), QueueKey>,
     connections: HashMap<u64, SmallVec<[(u64, QueueKey); 4]>>,
 }
@@ -107,9 +107,9 @@ struct Table {
 /// All waiting pulls.
 #[derive(Default)]
 pub struct PullRequestHoldService {
-    table: Mutex<Table>,
-    pops: pops::Pops,
-    /// Waiting pulls and pops, see [`A_POP`].
+    table: Mutex<SuspendedPullTable>,
+    pops: pops::SuspendedPops,
+    /// Waiting pulls and pops, see [`POP_COUNT_UNIT`].
     count: AtomicUsize,
     earlier: Notify,
 }
@@ -121,7 +121,7 @@ fn key(queue: &Arc<ConsumeQueue>) -> QueueKey {
 impl PullRequestHoldService {
     /// Number of waiting pulls.
     pub fn len(&self) -> usize {
-        self.count.load(Ordering::Relaxed) % A_POP
+        self.count.load(Ordering::Relaxed) % POP_COUNT_UNIT
     }
 
     /// Whether no pull is waiting.
@@ -158,7 +158,7 @@ impl PullRequestHoldService {
             .entry(connection.id())
             .or_default()
             .push((id, queue));
-        table.queues.entry(queue).or_default().push(Held {
+        table.queues.entry(queue).or_default().push(SuspendedPull {
             connection: Arc::clone(connection),
             job,
             deadline,
@@ -173,7 +173,7 @@ impl PullRequestHoldService {
 
     /// Takes the pulls for which a batch has new messages. Those that wait on see the others as read: when one comes for them at
     /// last, they need not look through all before it.
-    pub fn arrived(&self, store: &Store, arrivals: &[Arrival]) -> Vec<Held> {
+    pub fn arrived(&self, store: &MessageStore, arrivals: &[MessageArrival]) -> Vec<SuspendedPull> {
         let mut woken = Vec::new();
         // This comes after the queues have moved; the counterpart is in `hold`.
         fence(Ordering::SeqCst);
@@ -181,7 +181,7 @@ impl PullRequestHoldService {
         if count == 0 {
             return woken;
         }
-        if count >= A_POP {
+        if count >= POP_COUNT_UNIT {
             self.wake_pops(store, arrivals);
         }
         let mut table = self.table.lock();
@@ -195,7 +195,7 @@ impl PullRequestHoldService {
             while at < waiting.len() {
                 let job = &mut waiting[at].job;
                 if job.offset <= arrival.queue_offset
-                    && store.wants(arrival, &job.filter.as_filter())
+                    && store.matches_arrival(arrival, &job.filter.as_filter())
                 {
                     woken.push(waiting.swap_remove(at));
                 } else {
@@ -215,7 +215,7 @@ impl PullRequestHoldService {
     }
 
     /// Takes all pulls that wait for this queue, because its offsets were reset or its topic was deleted.
-    pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<Held> {
+    pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let woken = table.queues.remove(&key(queue)).unwrap_or_default();
         for held in &woken {
@@ -226,7 +226,7 @@ impl PullRequestHoldService {
     }
 
     /// Takes the pulls that have timed out.
-    pub fn expired(&self, now: Instant) -> Vec<Held> {
+    pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
         let mut expired = Vec::new();
         let mut table = self.table.lock();
         while let Some((&(at, id), &queue)) = table.deadlines.first_key_value() {
@@ -280,8 +280,8 @@ impl PullRequestHoldService {
     }
 }
 
-impl Table {
-    fn take(&mut self, queue: QueueKey, id: u64) -> Option<Held> {
+impl SuspendedPullTable {
+    fn take(&mut self, queue: QueueKey, id: u64) -> Option<SuspendedPull> {
         let waiting = self.queues.get_mut(&queue)?;
         let at = waiting.iter().position(|h| h.id == id)?;
         let held = waiting.swap_remove(at);
@@ -292,7 +292,7 @@ impl Table {
     }
 
     /// Removes a pull from the other indexes.
-    fn forget(&mut self, held: &Held) {
+    fn forget(&mut self, held: &SuspendedPull) {
         self.deadlines.remove(&(held.deadline, held.id));
         let connection = held.connection.id();
         if let Some(ids) = self.connections.get_mut(&connection) {

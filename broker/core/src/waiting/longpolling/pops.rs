@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use parking_lot::Mutex;
-use store::{Arrival, Store};
+use store::{MessageArrival, MessageStore};
 use tokio::sync::Notify;
 
-use super::{A_POP, PullRequestHoldService};
-use crate::filter::Filter;
+use super::{POP_COUNT_UNIT, PullRequestHoldService};
+use crate::filter::SubscriptionFilter;
 
 /// Limit of waiting pops for one group and topic (upstream `popPollingSize`).
-const MAX_OF_GROUP: usize = 1_024;
+const MAX_POPS_PER_GROUP: usize = 1_024;
 /// Limit of all waiting pops (upstream `maxPopPollingSize`).
-const MAX_IN_ALL: usize = 100_000;
+const MAX_POPS_TOTAL: usize = 100_000;
 
 /// What a pop waits for.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct PopInterest {
     /// The consumer group.
     pub group: Box<str>,
     /// The topic.
@@ -29,42 +29,42 @@ pub struct Wanted {
     /// The queue; `None` for any.
     pub queue_id: Option<i32>,
     /// The filter of the subscription.
-    pub filter: Filter,
+    pub filter: SubscriptionFilter,
     /// The connection of the consumer, or 0.
     pub connection: u64,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct SuspendedPop {
     id: u64,
-    wanted: Wanted,
+    wanted: PopInterest,
     is_woken: AtomicBool,
     woken: Notify,
 }
 
-impl Waiting {
+impl SuspendedPop {
     fn wake(&self) {
         self.is_woken.store(true, Ordering::Release);
         self.woken.notify_one();
     }
 }
 
-type OfGroup = BTreeMap<u64, Arc<Waiting>>;
+type GroupSuspendedPops = BTreeMap<u64, Arc<SuspendedPop>>;
 
 #[derive(Debug, Default)]
-pub(super) struct Pops(Mutex<Table>);
+pub(super) struct SuspendedPops(Mutex<SuspendedPopTable>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct SuspendedPopTable {
     next_id: u64,
     count: usize,
     /// By topic, then by group.
-    topics: HashMap<Box<str>, HashMap<Box<str>, OfGroup>>,
+    topics: HashMap<Box<str>, HashMap<Box<str>, GroupSuspendedPops>>,
 }
 
-impl Table {
-    fn remove(&mut self, waiting: &Waiting) -> bool {
-        let Wanted { topic, group, .. } = &waiting.wanted;
+impl SuspendedPopTable {
+    fn remove(&mut self, waiting: &SuspendedPop) -> bool {
+        let PopInterest { topic, group, .. } = &waiting.wanted;
         let Some(groups) = self.topics.get_mut(topic) else {
             return false;
         };
@@ -87,7 +87,7 @@ impl Table {
         &mut self,
         topic: &str,
         group: &str,
-        mut is_for: impl FnMut(&Wanted) -> bool,
+        mut is_for: impl FnMut(&PopInterest) -> bool,
     ) -> Option<()> {
         let of_group = self.topics.get(topic)?.get(group)?;
         let first = of_group.values().find(|waiting| is_for(&waiting.wanted))?;
@@ -99,31 +99,33 @@ impl Table {
 }
 
 /// A registered pop. If it is dropped after it was woken, the next one of its group is woken.
-pub struct WaitingPop<'a> {
+pub struct SuspendedPopGuard<'a> {
     service: &'a PullRequestHoldService,
-    waiting: Arc<Waiting>,
+    waiting: Arc<SuspendedPop>,
 }
 
-impl WaitingPop<'_> {
+impl SuspendedPopGuard<'_> {
     /// Waits until there may be something for this pop.
     pub async fn woken(&self) {
         self.waiting.woken.notified().await;
     }
 
     /// Call this before another attempt. The wake-up is then used up.
-    pub fn tries_again(self) {
+    pub fn consume_wakeup(self) {
         self.waiting.is_woken.store(false, Ordering::Release);
     }
 }
 
-impl Drop for WaitingPop<'_> {
+impl Drop for SuspendedPopGuard<'_> {
     fn drop(&mut self) {
         let removed = self.service.pops.0.lock().remove(&self.waiting);
         if removed {
-            self.service.count.fetch_sub(A_POP, Ordering::Relaxed);
+            self.service
+                .count
+                .fetch_sub(POP_COUNT_UNIT, Ordering::Relaxed);
         }
         if self.waiting.is_woken.load(Ordering::Acquire) {
-            let Wanted { topic, group, .. } = &self.waiting.wanted;
+            let PopInterest { topic, group, .. } = &self.waiting.wanted;
             self.service.wake_pop(topic, group);
         }
     }
@@ -131,33 +133,35 @@ impl Drop for WaitingPop<'_> {
 
 impl PullRequestHoldService {
     /// Registers a pop. Look for messages after this call, and then wait. Returns `None` if too many pops are waiting.
-    pub fn register_pop(&self, wanted: Wanted) -> Option<WaitingPop<'_>> {
+    pub fn register_pop(&self, wanted: PopInterest) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let of_group = table
             .topics
             .get(&wanted.topic)
             .and_then(|groups| groups.get(&wanted.group));
-        if table.count >= MAX_IN_ALL || of_group.is_some_and(|all| all.len() >= MAX_OF_GROUP) {
+        if table.count >= MAX_POPS_TOTAL
+            || of_group.is_some_and(|all| all.len() >= MAX_POPS_PER_GROUP)
+        {
             return None;
         }
         let id = table.next_id;
         table.next_id += 1;
         table.count += 1;
-        let waiting = Arc::new(Waiting {
+        let waiting = Arc::new(SuspendedPop {
             id,
             wanted,
             is_woken: AtomicBool::new(false),
             woken: Notify::new(),
         });
-        let Wanted { topic, group, .. } = &waiting.wanted;
+        let PopInterest { topic, group, .. } = &waiting.wanted;
         let groups = table.topics.entry(topic.clone()).or_default();
         let of_group = groups.entry(group.clone()).or_default();
         of_group.insert(id, Arc::clone(&waiting));
         drop(table);
-        self.count.fetch_add(A_POP, Ordering::Relaxed);
+        self.count.fetch_add(POP_COUNT_UNIT, Ordering::Relaxed);
         // The counterpart is in `arrived`.
         fence(Ordering::SeqCst);
-        Some(WaitingPop {
+        Some(SuspendedPopGuard {
             service: self,
             waiting,
         })
@@ -167,7 +171,7 @@ impl PullRequestHoldService {
     pub fn waiting_pops(&self, group: &str, topic: &str, queue_id: i32) -> usize {
         let table = self.pops.0.lock();
         let of_group = table.topics.get(topic).and_then(|groups| groups.get(group));
-        let is_for = |waiting: &&Arc<Waiting>| {
+        let is_for = |waiting: &&Arc<SuspendedPop>| {
             let queue = waiting.wanted.queue_id;
             queue_id < 0 || queue.is_none_or(|queue| queue == queue_id)
         };
@@ -190,11 +194,11 @@ impl PullRequestHoldService {
 
     /// Wakes all consumers of a closed connection, so that they end.
     pub fn wake_pops_of(&self, connection: u64) {
-        if self.count.load(Ordering::Relaxed) < A_POP {
+        if self.count.load(Ordering::Relaxed) < POP_COUNT_UNIT {
             return;
         }
         let mut table = self.pops.0.lock();
-        let of_connection: Vec<Arc<Waiting>> = table
+        let of_connection: Vec<Arc<SuspendedPop>> = table
             .topics
             .values()
             .flat_map(HashMap::values)
@@ -213,12 +217,13 @@ impl PullRequestHoldService {
 
     fn woke(&self, pops: usize) {
         if pops > 0 {
-            self.count.fetch_sub(pops * A_POP, Ordering::Relaxed);
+            self.count
+                .fetch_sub(pops * POP_COUNT_UNIT, Ordering::Relaxed);
         }
     }
 
     /// Wakes one consumer of each group for each message that it wants.
-    pub(super) fn wake_pops(&self, store: &Store, arrivals: &[Arrival]) {
+    pub(super) fn wake_pops(&self, store: &MessageStore, arrivals: &[MessageArrival]) {
         let mut table = self.pops.0.lock();
         let mut woken = 0;
         for arrival in arrivals {
@@ -227,10 +232,10 @@ impl PullRequestHoldService {
                 continue;
             };
             let names: Vec<Box<str>> = groups.keys().cloned().collect();
-            let is_for = |wanted: &Wanted| {
+            let is_for = |wanted: &PopInterest| {
                 let queue = wanted.queue_id;
                 queue.is_none_or(|queue| queue == arrival.queue.queue_id())
-                    && store.wants(arrival, &wanted.filter.as_filter())
+                    && store.matches_arrival(arrival, &wanted.filter.as_filter())
             };
             for group in names {
                 woken += table.wake_first(topic, &group, is_for).iter().count();

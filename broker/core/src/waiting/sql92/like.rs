@@ -4,16 +4,16 @@
 pub(super) const MAX_PATTERN: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Piece {
+enum LikeToken {
     Byte(u8),
     Any,
     AnyText,
 }
 
 #[derive(Debug)]
-pub(super) struct Pattern(Vec<Piece>);
+pub(super) struct LikePattern(Vec<LikeToken>);
 
-impl Pattern {
+impl LikePattern {
     /// `None` if the escape character stands before another character than `%`, `_` and itself.
     pub(super) fn new(text: &str, escape: Option<char>) -> Option<Self> {
         let mut pieces = Vec::with_capacity(text.len());
@@ -24,16 +24,16 @@ impl Pattern {
                     .next()
                     .filter(|next| matches!(next, '%' | '_') || Some(*next) == escape)?
             } else if character == '%' {
-                pieces.push(Piece::AnyText);
+                pieces.push(LikeToken::AnyText);
                 continue;
             } else if character == '_' {
-                pieces.push(Piece::Any);
+                pieces.push(LikeToken::Any);
                 continue;
             } else {
                 character
             };
             let mut bytes = [0; 4];
-            pieces.extend(literal.encode_utf8(&mut bytes).bytes().map(Piece::Byte));
+            pieces.extend(literal.encode_utf8(&mut bytes).bytes().map(LikeToken::Byte));
         }
         Some(Self(pieces))
     }
@@ -46,13 +46,13 @@ impl Pattern {
         loop {
             let fits = match pieces.get(piece) {
                 None => at == text.len(),
-                Some(Piece::AnyText) => {
+                Some(LikeToken::AnyText) => {
                     piece += 1;
                     retry = Some((at, piece));
                     continue;
                 }
-                Some(Piece::Any) => at < text.len(),
-                Some(Piece::Byte(byte)) => text.get(at) == Some(byte),
+                Some(LikeToken::Any) => at < text.len(),
+                Some(LikeToken::Byte(byte)) => text.get(at) == Some(byte),
             };
             if !fits {
                 match retry {
@@ -68,7 +68,7 @@ impl Pattern {
                 return true;
             };
             at += match found {
-                Piece::Any => character_len(&text[at..]),
+                LikeToken::Any => character_len(&text[at..]),
                 _ => 1,
             };
             piece += 1;

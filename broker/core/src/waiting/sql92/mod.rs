@@ -17,17 +17,17 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use memchr::memmem::Finder;
 use protocol::message::PropertyFinder;
 
-use self::like::Pattern;
-use self::number::Number;
-pub use self::parser::SyntaxError;
+use self::like::LikePattern;
+use self::number::SqlNumber;
+pub use self::parser::SqlSyntaxError;
 
 /// So many properties of an expression are searched for only once in each message.
-const USUAL_NAMES: usize = 8;
+const CACHED_PROPERTIES: usize = 8;
 
 /// A condition that a message's properties meet or not.
 #[derive(Debug)]
-pub struct Expression {
-    root: Node,
+pub struct SqlExpression {
+    root: SqlNode,
     /// The properties that it names, each once.
     names: Vec<PropertyFinder>,
     /// The first word that was not read ([`Self::ignored`]).
@@ -36,10 +36,10 @@ pub struct Expression {
 
 /// A part of an expression: an operand or a condition.
 #[derive(Debug)]
-enum Node {
+enum SqlNode {
     Null,
     Bool(bool),
-    Number(Number),
+    Number(SqlNumber),
     Text(Box<[u8]>),
     /// A property by its place in the expression's names.
     Property(usize),
@@ -47,33 +47,33 @@ enum Node {
     Negated(usize),
     /// A property as a condition. Upstream never takes it for true, whatever its text (`UnaryExpression.createBooleanCast`).
     Flag(usize),
-    Not(Box<Node>),
-    And(Conditions),
-    Or(Conditions),
-    Compare(Operator, Box<Node>, Box<Node>),
-    Between(Box<Node>, Box<Node>, Box<Node>),
-    IsNull(Box<Node>),
+    Not(Box<SqlNode>),
+    And(LogicalOperands),
+    Or(LogicalOperands),
+    Compare(ComparisonOperator, Box<SqlNode>, Box<SqlNode>),
+    Between(Box<SqlNode>, Box<SqlNode>, Box<SqlNode>),
+    IsNull(Box<SqlNode>),
     /// Sorted.
     In(usize, Vec<Box<[u8]>>),
     /// CONTAINS and its kin, or the same with NOT: both are false without a property.
     Part {
-        whole: Box<Node>,
-        part: Part,
+        whole: Box<SqlNode>,
+        part: SubstringMatcher,
         not: bool,
     },
-    Like(Box<Node>, Pattern),
+    Like(Box<SqlNode>, LikePattern),
 }
 
 /// The operands of AND or OR.
 #[derive(Debug)]
-struct Conditions {
-    all: Vec<Node>,
+struct LogicalOperands {
+    all: Vec<SqlNode>,
     /// The one that decided last. It is tried first, because it will most likely decide about the next message, too.
     likely: AtomicUsize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Operator {
+enum ComparisonOperator {
     Equal,
     Less,
     LessOrEqual,
@@ -82,7 +82,7 @@ enum Operator {
 }
 
 #[derive(Debug)]
-enum Part {
+enum SubstringMatcher {
     Within(Box<Finder<'static>>),
     Start(Box<[u8]>),
     End(Box<[u8]>),
@@ -90,22 +90,22 @@ enum Part {
 
 /// What an operand is for one message.
 #[derive(Clone, Copy)]
-enum Value<'m> {
+enum SqlValue<'m> {
     Null,
     Bool(bool),
-    Number(Number),
+    Number(SqlNumber),
     Text(&'m [u8]),
 }
 
 /// The properties of one message.
-struct Message<'m> {
+struct EvaluationContext<'m> {
     names: &'m [PropertyFinder],
     text: &'m [u8],
     /// What was found. It is empty if the message does not have the property.
-    found: [Cell<Option<&'m [u8]>>; USUAL_NAMES],
+    found: [Cell<Option<&'m [u8]>>; CACHED_PROPERTIES],
 }
 
-impl<'m> Message<'m> {
+impl<'m> EvaluationContext<'m> {
     /// The text of a property; an empty one does not exist.
     fn get(&self, name: usize) -> Option<&'m [u8]> {
         let find = || self.names.get(name)?.find(self.text);
@@ -121,9 +121,9 @@ impl<'m> Message<'m> {
     }
 }
 
-impl Expression {
+impl SqlExpression {
     /// Reads an expression.
-    pub fn parse(text: &str) -> Result<Self, SyntaxError> {
+    pub fn parse(text: &str) -> Result<Self, SqlSyntaxError> {
         parser::parse(text)
     }
 
@@ -135,60 +135,62 @@ impl Expression {
 
     /// Whether a message with these properties, as they are stored, is wanted.
     pub fn matches(&self, properties: &[u8]) -> bool {
-        let message = Message {
+        let message = EvaluationContext {
             names: &self.names,
             text: properties,
             found: Default::default(),
         };
-        self.root.holds(&message) == Some(true)
+        self.root.evaluate(&message) == Some(true)
     }
 }
 
-impl Node {
+impl SqlNode {
     /// A condition's result; `None` is unknown.
-    fn holds<'m>(&'m self, message: &Message<'m>) -> Option<bool> {
+    fn evaluate<'m>(&'m self, message: &EvaluationContext<'m>) -> Option<bool> {
         match self {
             Self::Flag(name) => message.get(*name).map(|_| false),
-            Self::Not(condition) => condition.holds(message).map(|holds| !holds),
-            Self::And(conditions) => conditions.hold(message, false),
-            Self::Or(conditions) => conditions.hold(message, true),
+            Self::Not(condition) => condition.evaluate(message).map(|holds| !holds),
+            Self::And(conditions) => conditions.evaluate(message, false),
+            Self::Or(conditions) => conditions.evaluate(message, true),
             Self::Compare(operator, left, right) => match (&**left, &**right) {
                 // The usual comparisons, in few steps.
-                (Self::Property(name), Self::Text(text)) if *operator == Operator::Equal => {
+                (Self::Property(name), Self::Text(text))
+                    if *operator == ComparisonOperator::Equal =>
+                {
                     message.get(*name).map(|value| value == &**text)
                 }
                 (Self::Property(name), Self::Number(number)) => {
-                    let value = Number::parse(message.get(*name)?)?;
+                    let value = SqlNumber::parse(message.get(*name)?)?;
                     Some(operator.accepts(value.compare(*number)))
                 }
                 (left, right) => operator.compare(left.value(message), right.value(message)),
             },
             Self::Between(value, low, high) => {
                 let value = value.value(message);
-                let above = Operator::GreaterOrEqual.compare(value, low.value(message));
+                let above = ComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
                 if above == Some(false) {
                     return above;
                 }
-                let below = Operator::LessOrEqual.compare(value, high.value(message));
+                let below = ComparisonOperator::LessOrEqual.compare(value, high.value(message));
                 if below == Some(false) {
                     return below;
                 }
                 above.and(below)
             }
-            Self::IsNull(value) => Some(matches!(value.value(message), Value::Null)),
+            Self::IsNull(value) => Some(matches!(value.value(message), SqlValue::Null)),
             Self::In(name, texts) => {
                 let value = message.get(*name)?;
                 Some(texts.binary_search_by(|text| (**text).cmp(value)).is_ok())
             }
             Self::Part { whole, part, not } => {
-                let Value::Text(whole) = whole.value(message) else {
+                let SqlValue::Text(whole) = whole.value(message) else {
                     return Some(false);
                 };
                 // Nothing is found in anything, with NOT as without (upstream `ContainsExpression`).
                 Some(!part.text().is_empty() && part.is_in(whole) != *not)
             }
             Self::Like(value, pattern) => match value.value(message) {
-                Value::Text(text) => Some(pattern.matches(text)),
+                SqlValue::Text(text) => Some(pattern.matches(text)),
                 _ => None,
             },
             Self::Null
@@ -197,24 +199,26 @@ impl Node {
             | Self::Text(_)
             | Self::Property(_)
             | Self::Negated(_) => match self.value(message) {
-                Value::Bool(holds) => Some(holds),
+                SqlValue::Bool(holds) => Some(holds),
                 _ => None,
             },
         }
     }
 
-    fn value<'m>(&'m self, message: &Message<'m>) -> Value<'m> {
+    fn value<'m>(&'m self, message: &EvaluationContext<'m>) -> SqlValue<'m> {
         match self {
-            Self::Null => Value::Null,
-            Self::Bool(value) => Value::Bool(*value),
-            Self::Number(value) => Value::Number(*value),
-            Self::Text(text) => Value::Text(text),
-            Self::Property(name) => message.get(*name).map_or(Value::Null, Value::Text),
+            Self::Null => SqlValue::Null,
+            Self::Bool(value) => SqlValue::Bool(*value),
+            Self::Number(value) => SqlValue::Number(*value),
+            Self::Text(text) => SqlValue::Text(text),
+            Self::Property(name) => message.get(*name).map_or(SqlValue::Null, SqlValue::Text),
             Self::Negated(name) => message
                 .get(*name)
-                .and_then(Number::parse)
-                .map_or(Value::Null, |number| Value::Number(number.negated())),
-            condition => condition.holds(message).map_or(Value::Null, Value::Bool),
+                .and_then(SqlNumber::parse)
+                .map_or(SqlValue::Null, |number| SqlValue::Number(number.negated())),
+            condition => condition
+                .evaluate(message)
+                .map_or(SqlValue::Null, SqlValue::Bool),
         }
     }
 
@@ -229,8 +233,8 @@ impl Node {
     }
 }
 
-impl Conditions {
-    fn new(all: Vec<Node>) -> Self {
+impl LogicalOperands {
+    fn new(all: Vec<SqlNode>) -> Self {
         Self {
             all,
             likely: AtomicUsize::new(0),
@@ -239,12 +243,12 @@ impl Conditions {
 
     /// The result of AND (`decisive` false) or OR (true): one decisive condition decides, whatever the others are. Else one
     /// that is unknown makes all unknown.
-    fn hold<'m>(&'m self, message: &Message<'m>, decisive: bool) -> Option<bool> {
+    fn evaluate<'m>(&'m self, message: &EvaluationContext<'m>, decisive: bool) -> Option<bool> {
         let likely = self.likely.load(Relaxed);
         let mut result = Some(!decisive);
         let others = (0..self.all.len()).filter(|at| *at != likely);
         for at in std::iter::once(likely).chain(others) {
-            match self.all[at].holds(message) {
+            match self.all[at].evaluate(message) {
                 Some(holds) if holds == decisive => {
                     if at != likely {
                         self.likely.store(at, Relaxed);
@@ -259,7 +263,7 @@ impl Conditions {
     }
 }
 
-impl Operator {
+impl ComparisonOperator {
     fn accepts(self, order: Ordering) -> bool {
         match self {
             Self::Equal => order == Ordering::Equal,
@@ -272,37 +276,40 @@ impl Operator {
 
     /// Upstream `ComparisonExpression`, but numbers are compared as numbers: it reads the property in the type of the literal, where
     /// many do not fit.
-    fn compare(self, left: Value<'_>, right: Value<'_>) -> Option<bool> {
+    fn compare(self, left: SqlValue<'_>, right: SqlValue<'_>) -> Option<bool> {
         if self != Self::Equal {
             return Some(self.accepts(left.number()?.compare(right.number()?)));
         }
         Some(match (left, right) {
-            (Value::Null, Value::Null) => true,
-            (Value::Null, _) => return None,
+            (SqlValue::Null, SqlValue::Null) => true,
+            (SqlValue::Null, _) => return None,
             // Not unknown: consumers may depend on `'us' <> region` for messages without a region.
-            (_, Value::Null) => false,
-            (Value::Text(left), Value::Text(right)) => left == right,
-            (Value::Bool(left), Value::Bool(right)) => left == right,
-            (Value::Text(text), Value::Bool(value)) | (Value::Bool(value), Value::Text(text)) => {
+            (_, SqlValue::Null) => false,
+            (SqlValue::Text(left), SqlValue::Text(right)) => left == right,
+            (SqlValue::Bool(left), SqlValue::Bool(right)) => left == right,
+            (SqlValue::Text(text), SqlValue::Bool(value))
+            | (SqlValue::Bool(value), SqlValue::Text(text)) => {
                 text.eq_ignore_ascii_case(b"true") == value
             }
-            (Value::Bool(_), Value::Number(_)) | (Value::Number(_), Value::Bool(_)) => false,
+            (SqlValue::Bool(_), SqlValue::Number(_)) | (SqlValue::Number(_), SqlValue::Bool(_)) => {
+                false
+            }
             _ => left.number()?.compare(right.number()?) == Ordering::Equal,
         })
     }
 }
 
-impl Value<'_> {
-    fn number(self) -> Option<Number> {
+impl SqlValue<'_> {
+    fn number(self) -> Option<SqlNumber> {
         match self {
             Self::Number(number) => Some(number),
-            Self::Text(text) => Number::parse(text),
+            Self::Text(text) => SqlNumber::parse(text),
             Self::Null | Self::Bool(_) => None,
         }
     }
 }
 
-impl Part {
+impl SubstringMatcher {
     fn text(&self) -> &[u8] {
         match self {
             Self::Within(part) => part.needle(),

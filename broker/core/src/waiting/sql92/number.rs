@@ -6,13 +6,13 @@ use std::cmp::Ordering;
 const SAFE_DIGITS: usize = 18;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Number {
+pub(super) enum SqlNumber {
     Whole(i64),
     /// Not NaN.
     Decimal(f64),
 }
 
-impl Number {
+impl SqlNumber {
     /// The number that a property's text is: with a sign, a fraction and an exponent if it likes, spaces around it, and Java's
     /// suffix of a float.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {

@@ -1,13 +1,13 @@
-//! From text to an [`Expression`]: upstream's grammar (`SelectorParser.jj`), with LIKE.
+//! From text to an [`SqlExpression`]: upstream's grammar (`SelectorParser.jj`), with LIKE.
 
 use std::cmp::Ordering;
 
 use memchr::memmem::Finder;
 use protocol::message::PropertyFinder;
 
-use super::like::{MAX_PATTERN, Pattern};
-use super::number::Number;
-use super::{Conditions, Expression, Node, Operator, Part};
+use super::like::{LikePattern, MAX_PATTERN};
+use super::number::SqlNumber;
+use super::{ComparisonOperator, LogicalOperands, SqlExpression, SqlNode, SubstringMatcher};
 
 /// Longest expression; the pulls of some consumers carry theirs each time.
 const MAX_LENGTH: usize = 64 * 1024;
@@ -18,7 +18,7 @@ const MAX_NAMES: usize = 256;
 
 /// Why a text is no expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SyntaxError {
+pub enum SqlSyntaxError {
     /// More than `MAX_LENGTH`.
     #[error("the expression has {0} bytes, more than {MAX_LENGTH}")]
     TooLong(usize),
@@ -75,11 +75,11 @@ pub enum SyntaxError {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Token<'t> {
+enum SqlToken<'t> {
     End,
     /// A name or a word of the grammar.
     Word(&'t str),
-    Number(Number),
+    Number(SqlNumber),
     Text(String),
     Symbol(&'static str),
 }
@@ -91,38 +91,38 @@ const RESERVED: &[&str] = &[
 /// The longer ones first.
 const SYMBOLS: &[&str] = &["<>", "<=", ">=", "=", "<", ">", "(", ")", ",", "+", "-"];
 
-struct Parser<'t> {
+struct SqlParser<'t> {
     text: &'t str,
     /// Where the rest begins, behind `token`.
     at: usize,
     /// Where `token` begins.
     start: usize,
-    token: Token<'t>,
+    token: SqlToken<'t>,
     names: Vec<Box<str>>,
     /// Levels of recursion, and all links of chained comparisons.
     depth: usize,
 }
 
-type Parsed<T = Node> = Result<T, SyntaxError>;
+type SqlParseResult<T = SqlNode> = Result<T, SqlSyntaxError>;
 
-pub(super) fn parse(text: &str) -> Parsed<Expression> {
+pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     if text.len() > MAX_LENGTH {
-        return Err(SyntaxError::TooLong(text.len()));
+        return Err(SqlSyntaxError::TooLong(text.len()));
     }
-    let mut parser = Parser {
+    let mut parser = SqlParser {
         text,
         at: 0,
         start: 0,
-        token: Token::End,
+        token: SqlToken::End,
         names: Vec::new(),
         depth: 0,
     };
     parser.advance()?;
     let root = condition(parser.or()?)?;
-    let ignored = (parser.token != Token::End).then(|| parser.found());
+    let ignored = (parser.token != SqlToken::End).then(|| parser.found());
     match ignored {
-        Some(word) if root.is_never_true() => Err(SyntaxError::UnknownOperator(word)),
-        ignored => Ok(Expression {
+        Some(word) if root.is_never_true() => Err(SqlSyntaxError::UnknownOperator(word)),
+        ignored => Ok(SqlExpression {
             root,
             names: parser
                 .names
@@ -135,63 +135,67 @@ pub(super) fn parse(text: &str) -> Parsed<Expression> {
 }
 
 /// A property may stand for a condition, too.
-fn condition(node: Node) -> Parsed {
+fn condition(node: SqlNode) -> SqlParseResult {
     match node {
-        Node::Property(name) => Ok(Node::Flag(name)),
-        Node::Number(_) | Node::Text(_) | Node::Negated(_) => Err(SyntaxError::NoCondition),
+        SqlNode::Property(name) => Ok(SqlNode::Flag(name)),
+        SqlNode::Number(_) | SqlNode::Text(_) | SqlNode::Negated(_) => {
+            Err(SqlSyntaxError::NoCondition)
+        }
         node => Ok(node),
     }
 }
 
-fn ordered(node: Node) -> Parsed<Box<Node>> {
+fn ordered(node: SqlNode) -> SqlParseResult<Box<SqlNode>> {
     match node {
-        Node::Property(_) | Node::Negated(_) | Node::Number(_) => Ok(Box::new(node)),
-        _ => Err(SyntaxError::NoOrder),
+        SqlNode::Property(_) | SqlNode::Negated(_) | SqlNode::Number(_) => Ok(Box::new(node)),
+        _ => Err(SqlSyntaxError::NoOrder),
     }
 }
 
-fn equal(mut left: Node, right: Node, differs: bool) -> Parsed {
+fn equal(mut left: SqlNode, right: SqlNode, differs: bool) -> SqlParseResult {
     match (&left, &right) {
-        (Node::Null, _) | (_, Node::Null) => return Err(SyntaxError::NullOperand),
-        (Node::Bool(_), Node::Number(_) | Node::Text(_)) => return Err(SyntaxError::BoolOperand),
+        (SqlNode::Null, _) | (_, SqlNode::Null) => return Err(SqlSyntaxError::NullOperand),
+        (SqlNode::Bool(_), SqlNode::Number(_) | SqlNode::Text(_)) => {
+            return Err(SqlSyntaxError::BoolOperand);
+        }
         _ => {}
     }
     let mut not = differs;
     // NOT binds tighter than `=`. Read so, `NOT region = 'us'` delivers nothing upstream, whatever the message: what it asks
     // for is meant.
-    if let Node::Not(flag) = &left
-        && let Node::Flag(name) = **flag
-        && (matches!(right, Node::Text(_)) || !differs && matches!(right, Node::Number(_)))
+    if let SqlNode::Not(flag) = &left
+        && let SqlNode::Flag(name) = **flag
+        && (matches!(right, SqlNode::Text(_)) || !differs && matches!(right, SqlNode::Number(_)))
     {
-        left = Node::Property(name);
+        left = SqlNode::Property(name);
         not = !differs;
     }
-    let equal = Node::Compare(Operator::Equal, Box::new(left), Box::new(right));
+    let equal = SqlNode::Compare(ComparisonOperator::Equal, Box::new(left), Box::new(right));
     Ok(if not {
-        Node::Not(Box::new(equal))
+        SqlNode::Not(Box::new(equal))
     } else {
         equal
     })
 }
 
-fn between(value: Node, low: Node, high: Node, not: bool) -> Parsed {
-    if let (Node::Number(low), Node::Number(high)) = (&low, &high)
+fn between(value: SqlNode, low: SqlNode, high: SqlNode, not: bool) -> SqlParseResult {
+    if let (SqlNode::Number(low), SqlNode::Number(high)) = (&low, &high)
         && !not
         && low.compare(*high) == Ordering::Greater
         // Upstream looks at plain numbers only.
-        && high.compare(Number::Whole(0)) != Ordering::Less
+        && high.compare(SqlNumber::Whole(0)) != Ordering::Less
     {
-        return Err(SyntaxError::Bounds);
+        return Err(SqlSyntaxError::Bounds);
     }
-    Ok(Node::Between(
+    Ok(SqlNode::Between(
         ordered(value)?,
         ordered(low)?,
         ordered(high)?,
     ))
 }
 
-impl<'t> Parser<'t> {
-    fn or(&mut self) -> Parsed {
+impl<'t> SqlParser<'t> {
+    fn or(&mut self) -> SqlParseResult {
         let first = self.and()?;
         if !self.is("OR") {
             return Ok(first);
@@ -200,10 +204,10 @@ impl<'t> Parser<'t> {
         while self.take("OR")? {
             conditions.push(condition(self.and()?)?);
         }
-        Ok(Node::Or(Conditions::new(conditions)))
+        Ok(SqlNode::Or(LogicalOperands::new(conditions)))
     }
 
-    fn and(&mut self) -> Parsed {
+    fn and(&mut self) -> SqlParseResult {
         let first = self.equality()?;
         if !self.is("AND") {
             return Ok(first);
@@ -212,10 +216,10 @@ impl<'t> Parser<'t> {
         while self.take("AND")? {
             conditions.push(condition(self.equality()?)?);
         }
-        Ok(Node::And(Conditions::new(conditions)))
+        Ok(SqlNode::And(LogicalOperands::new(conditions)))
     }
 
-    fn equality(&mut self) -> Parsed {
+    fn equality(&mut self) -> SqlParseResult {
         let mut left = self.comparison()?;
         let mut chained = false;
         loop {
@@ -226,9 +230,9 @@ impl<'t> Parser<'t> {
             } else if self.take("IS")? {
                 let not = self.take("NOT")?;
                 self.expect("NULL", "NULL or NOT NULL")?;
-                let is_null = Node::IsNull(Box::new(left));
+                let is_null = SqlNode::IsNull(Box::new(left));
                 if not {
-                    Node::Not(Box::new(is_null))
+                    SqlNode::Not(Box::new(is_null))
                 } else {
                     is_null
                 }
@@ -241,30 +245,30 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn comparison(&mut self) -> Parsed {
+    fn comparison(&mut self) -> SqlParseResult {
         let mut left = self.unary()?;
         let mut chained = false;
         loop {
             let next = if let Some(operator) = self.operator()? {
                 let left = ordered(left)?;
-                Node::Compare(operator, left, ordered(self.unary()?)?)
+                SqlNode::Compare(operator, left, ordered(self.unary()?)?)
             } else {
                 let not = self.take("NOT")?;
                 let part = self.part()?;
                 let found = if let Some(part) = part {
                     let whole = Box::new(left);
-                    Node::Part { whole, part, not }
+                    SqlNode::Part { whole, part, not }
                 } else if self.take("BETWEEN")? {
                     let low = self.unary()?;
                     self.expect("AND", "AND")?;
                     between(left, low, self.unary()?, not)?
                 } else if self.take("IN")? {
-                    let Node::Property(name) = left else {
-                        return Err(SyntaxError::NotAName);
+                    let SqlNode::Property(name) = left else {
+                        return Err(SqlSyntaxError::NotAName);
                     };
-                    Node::In(name, self.texts()?)
+                    SqlNode::In(name, self.texts()?)
                 } else if self.take("LIKE")? {
-                    Node::Like(Box::new(left), self.pattern()?)
+                    SqlNode::Like(Box::new(left), self.pattern()?)
                 } else if not {
                     let expected = "BETWEEN, IN, LIKE, CONTAINS, STARTSWITH or ENDSWITH after NOT";
                     return Err(self.unexpected(expected));
@@ -272,8 +276,8 @@ impl<'t> Parser<'t> {
                     return Ok(left);
                 };
                 match found {
-                    Node::Part { .. } => found,
-                    found if not => Node::Not(Box::new(found)),
+                    SqlNode::Part { .. } => found,
+                    found if not => SqlNode::Not(Box::new(found)),
                     found => found,
                 }
             };
@@ -284,49 +288,49 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn operator(&mut self) -> Parsed<Option<Operator>> {
+    fn operator(&mut self) -> SqlParseResult<Option<ComparisonOperator>> {
         let operator = match self.token {
-            Token::Symbol("<") => Operator::Less,
-            Token::Symbol("<=") => Operator::LessOrEqual,
-            Token::Symbol(">") => Operator::Greater,
-            Token::Symbol(">=") => Operator::GreaterOrEqual,
+            SqlToken::Symbol("<") => ComparisonOperator::Less,
+            SqlToken::Symbol("<=") => ComparisonOperator::LessOrEqual,
+            SqlToken::Symbol(">") => ComparisonOperator::Greater,
+            SqlToken::Symbol(">=") => ComparisonOperator::GreaterOrEqual,
             _ => return Ok(None),
         };
         self.advance()?;
         Ok(Some(operator))
     }
 
-    fn part(&mut self) -> Parsed<Option<Part>> {
-        let part: fn(String) -> Part = if self.take("CONTAINS")? {
-            |text| Part::Within(Box::new(Finder::new(&text).into_owned()))
+    fn part(&mut self) -> SqlParseResult<Option<SubstringMatcher>> {
+        let part: fn(String) -> SubstringMatcher = if self.take("CONTAINS")? {
+            |text| SubstringMatcher::Within(Box::new(Finder::new(&text).into_owned()))
         } else if self.take("STARTSWITH")? {
-            |text| Part::Start(text.into_bytes().into())
+            |text| SubstringMatcher::Start(text.into_bytes().into())
         } else if self.take("ENDSWITH")? {
-            |text| Part::End(text.into_bytes().into())
+            |text| SubstringMatcher::End(text.into_bytes().into())
         } else {
             return Ok(None);
         };
         self.text().map(|text| Some(part(text)))
     }
 
-    fn pattern(&mut self) -> Parsed<Pattern> {
+    fn pattern(&mut self) -> SqlParseResult<LikePattern> {
         let pattern = self.text()?;
         let escape = if self.take("ESCAPE")? {
             let text = self.text()?;
             let mut characters = text.chars();
             let escape = characters.next().filter(|_| characters.next().is_none());
-            Some(escape.ok_or(SyntaxError::Pattern)?)
+            Some(escape.ok_or(SqlSyntaxError::Pattern)?)
         } else {
             None
         };
         if pattern.len() > MAX_PATTERN {
-            return Err(SyntaxError::Pattern);
+            return Err(SqlSyntaxError::Pattern);
         }
-        Pattern::new(&pattern, escape).ok_or(SyntaxError::Pattern)
+        LikePattern::new(&pattern, escape).ok_or(SqlSyntaxError::Pattern)
     }
 
     /// The list of IN, sorted.
-    fn texts(&mut self) -> Parsed<Vec<Box<[u8]>>> {
+    fn texts(&mut self) -> SqlParseResult<Vec<Box<[u8]>>> {
         self.expect("(", "( after IN")?;
         let mut texts = vec![self.text()?.into_bytes().into()];
         while self.take(",")? {
@@ -337,9 +341,9 @@ impl<'t> Parser<'t> {
         Ok(texts)
     }
 
-    fn text(&mut self) -> Parsed<String> {
+    fn text(&mut self) -> SqlParseResult<String> {
         match &mut self.token {
-            Token::Text(text) => {
+            SqlToken::Text(text) => {
                 let text = std::mem::take(text);
                 self.advance()?;
                 Ok(text)
@@ -348,18 +352,18 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn unary(&mut self) -> Parsed {
+    fn unary(&mut self) -> SqlParseResult {
         self.deeper()?;
         let node = if self.take("+")? {
             self.unary()?
         } else if self.take("-")? {
             match self.unary()? {
-                Node::Number(number) => Node::Number(number.negated()),
-                Node::Property(name) => Node::Negated(name),
-                _ => return Err(SyntaxError::Minus),
+                SqlNode::Number(number) => SqlNode::Number(number.negated()),
+                SqlNode::Property(name) => SqlNode::Negated(name),
+                _ => return Err(SqlSyntaxError::Minus),
             }
         } else if self.take("NOT")? {
-            Node::Not(Box::new(condition(self.unary()?)?))
+            SqlNode::Not(Box::new(condition(self.unary()?)?))
         } else {
             self.primary()?
         };
@@ -367,22 +371,22 @@ impl<'t> Parser<'t> {
         Ok(node)
     }
 
-    fn primary(&mut self) -> Parsed {
+    fn primary(&mut self) -> SqlParseResult {
         let node = match &mut self.token {
-            Token::Text(text) => Node::Text(std::mem::take(text).into_bytes().into()),
-            Token::Number(number) => Node::Number(*number),
-            Token::Symbol("(") => {
+            SqlToken::Text(text) => SqlNode::Text(std::mem::take(text).into_bytes().into()),
+            SqlToken::Number(number) => SqlNode::Number(*number),
+            SqlToken::Symbol("(") => {
                 self.advance()?;
                 let inner = self.or()?;
                 self.expect(")", ")")?;
                 return Ok(inner);
             }
-            Token::Word(word) if word.eq_ignore_ascii_case("TRUE") => Node::Bool(true),
-            Token::Word(word) if word.eq_ignore_ascii_case("FALSE") => Node::Bool(false),
-            Token::Word(word) if word.eq_ignore_ascii_case("NULL") => Node::Null,
-            Token::Word(word) if !RESERVED.iter().any(|r| word.eq_ignore_ascii_case(r)) => {
+            SqlToken::Word(word) if word.eq_ignore_ascii_case("TRUE") => SqlNode::Bool(true),
+            SqlToken::Word(word) if word.eq_ignore_ascii_case("FALSE") => SqlNode::Bool(false),
+            SqlToken::Word(word) if word.eq_ignore_ascii_case("NULL") => SqlNode::Null,
+            SqlToken::Word(word) if !RESERVED.iter().any(|r| word.eq_ignore_ascii_case(r)) => {
                 let word = *word;
-                Node::Property(self.name(word)?)
+                SqlNode::Property(self.name(word)?)
             }
             _ => return Err(self.unexpected("a property, a value or (")),
         };
@@ -390,21 +394,21 @@ impl<'t> Parser<'t> {
         Ok(node)
     }
 
-    fn name(&mut self, name: &str) -> Parsed<usize> {
+    fn name(&mut self, name: &str) -> SqlParseResult<usize> {
         if let Some(known) = self.names.iter().position(|known| **known == *name) {
             return Ok(known);
         }
         if self.names.len() == MAX_NAMES {
-            return Err(SyntaxError::TooManyNames);
+            return Err(SqlSyntaxError::TooManyNames);
         }
         self.names.push(name.into());
         Ok(self.names.len() - 1)
     }
 
-    fn deeper(&mut self) -> Parsed<()> {
+    fn deeper(&mut self) -> SqlParseResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(SyntaxError::TooDeep);
+            return Err(SqlSyntaxError::TooDeep);
         }
         Ok(())
     }
@@ -412,13 +416,13 @@ impl<'t> Parser<'t> {
     /// Whether the token is this word, in any case, or this symbol.
     fn is(&self, word: &str) -> bool {
         match self.token {
-            Token::Word(found) => found.eq_ignore_ascii_case(word),
-            Token::Symbol(found) => found == word,
+            SqlToken::Word(found) => found.eq_ignore_ascii_case(word),
+            SqlToken::Symbol(found) => found == word,
             _ => false,
         }
     }
 
-    fn take(&mut self, word: &str) -> Parsed<bool> {
+    fn take(&mut self, word: &str) -> SqlParseResult<bool> {
         let is = self.is(word);
         if is {
             self.advance()?;
@@ -426,7 +430,7 @@ impl<'t> Parser<'t> {
         Ok(is)
     }
 
-    fn expect(&mut self, word: &str, expected: &'static str) -> Parsed<()> {
+    fn expect(&mut self, word: &str, expected: &'static str) -> SqlParseResult<()> {
         if self.take(word)? {
             Ok(())
         } else {
@@ -437,13 +441,13 @@ impl<'t> Parser<'t> {
     /// The token as it is written.
     fn found(&self) -> String {
         match self.token {
-            Token::End => "the end".to_owned(),
+            SqlToken::End => "the end".to_owned(),
             _ => self.text[self.start..self.at].to_owned(),
         }
     }
 
-    fn unexpected(&self, expected: &'static str) -> SyntaxError {
-        SyntaxError::Unexpected {
+    fn unexpected(&self, expected: &'static str) -> SqlSyntaxError {
+        SqlSyntaxError::Unexpected {
             expected,
             found: self.found(),
             at: self.text[..self.start].chars().count() + 1,
@@ -451,19 +455,19 @@ impl<'t> Parser<'t> {
     }
 
     /// Reads the next token. What lies behind the last one that the grammar looks at is not read at all, as upstream.
-    fn advance(&mut self) -> Parsed<()> {
+    fn advance(&mut self) -> SqlParseResult<()> {
         self.skip();
         self.start = self.at;
         let rest = &self.text[self.at..];
         let Some(first) = rest.bytes().next() else {
-            self.token = Token::End;
+            self.token = SqlToken::End;
             return Ok(());
         };
         let second = rest.as_bytes().get(1).copied().unwrap_or(0);
         let (token, len) = if first.is_ascii_digit() || first == b'.' && second.is_ascii_digit() {
             number(rest)?
         } else if first == b'\'' {
-            text(rest).ok_or_else(|| SyntaxError::Unexpected {
+            text(rest).ok_or_else(|| SqlSyntaxError::Unexpected {
                 expected: "a closing quote",
                 found: "the end".to_owned(),
                 at: self.text.chars().count() + 1,
@@ -473,11 +477,11 @@ impl<'t> Parser<'t> {
                 .bytes()
                 .position(|byte| !is_name(byte) && !byte.is_ascii_digit());
             let word = &rest[..len.unwrap_or(rest.len())];
-            (Token::Word(word), word.len())
+            (SqlToken::Word(word), word.len())
         } else if let Some(symbol) = SYMBOLS.iter().find(|symbol| rest.starts_with(**symbol)) {
-            (Token::Symbol(symbol), symbol.len())
+            (SqlToken::Symbol(symbol), symbol.len())
         } else {
-            return Err(SyntaxError::Unexpected {
+            return Err(SqlSyntaxError::Unexpected {
                 expected: "a name, a value or an operator",
                 found: rest.chars().take(1).collect(),
                 at: self.text[..self.start].chars().count() + 1,
@@ -514,7 +518,7 @@ fn is_name(byte: u8) -> bool {
 }
 
 /// `5`, `5L`, `5.`, `.5`, `5.5E10`.
-fn number(rest: &str) -> Parsed<(Token<'_>, usize)> {
+fn number(rest: &str) -> SqlParseResult<(SqlToken<'_>, usize)> {
     let digits = |at: usize| {
         let rest = rest.as_bytes().get(at..).unwrap_or_default();
         rest.iter().take_while(|byte| byte.is_ascii_digit()).count()
@@ -533,11 +537,11 @@ fn number(rest: &str) -> Parsed<(Token<'_>, usize)> {
         }
     }
     let literal = &rest[..len];
-    let out_of_range = || SyntaxError::OutOfRange(literal.to_owned());
+    let out_of_range = || SqlSyntaxError::OutOfRange(literal.to_owned());
     if len == whole {
         let number = literal.parse().map_err(|_| out_of_range())?;
         let suffix = usize::from(matches!(byte(len), b'l' | b'L'));
-        return Ok((Token::Number(Number::Whole(number)), len + suffix));
+        return Ok((SqlToken::Number(SqlNumber::Whole(number)), len + suffix));
     }
     let number: f64 = literal.parse().map_err(|_| out_of_range())?;
     let mantissa = literal.split(['e', 'E']).next().unwrap_or_default();
@@ -545,16 +549,16 @@ fn number(rest: &str) -> Parsed<(Token<'_>, usize)> {
     if number.is_infinite() || number == 0.0 && !is_zero {
         return Err(out_of_range());
     }
-    Ok((Token::Number(Number::Decimal(number)), len))
+    Ok((SqlToken::Number(SqlNumber::Decimal(number)), len))
 }
 
 /// The text up to its closing quote, and how long it is written.
-fn text(rest: &str) -> Option<(Token<'_>, usize)> {
+fn text(rest: &str) -> Option<(SqlToken<'_>, usize)> {
     let mut at = 1;
     loop {
         at += rest[at..].find('\'')? + 1;
         if !rest[at..].starts_with('\'') {
-            return Some((Token::Text(rest[1..at - 1].replace("''", "'")), at));
+            return Some((SqlToken::Text(rest[1..at - 1].replace("''", "'")), at));
         }
         at += 1;
     }

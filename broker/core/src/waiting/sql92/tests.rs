@@ -16,7 +16,7 @@ fn properties<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<u8
 /// Whether the message is delivered, or that the expression is refused.
 fn result(expression: &str, message: &str) -> &'static str {
     let pairs = message.split(' ').filter_map(|pair| pair.split_once('='));
-    match Expression::parse(expression) {
+    match SqlExpression::parse(expression) {
         Err(_) => "refused",
         Ok(expression) if expression.matches(&properties(pairs)) => "delivered",
         Ok(_) => "not delivered",
@@ -79,19 +79,19 @@ fn what_upstream_never_delivers_is_delivered_when_the_expression_asks_for_it() {
 
 #[test]
 fn what_follows_a_whole_expression_is_ignored_and_can_be_told() {
-    let expression = Expression::parse("price > 5 + 100").unwrap();
+    let expression = SqlExpression::parse("price > 5 + 100").unwrap();
     assert_eq!(expression.ignored(), Some("+"));
     assert!(expression.matches(&properties([("price", "6")])));
-    assert_eq!(Expression::parse("price > 5").unwrap().ignored(), None);
+    assert_eq!(SqlExpression::parse("price > 5").unwrap().ignored(), None);
     // This one could never deliver anything.
-    let error = Expression::parse("name REGEXP 'ab.*'").unwrap_err();
-    assert_eq!(error, SyntaxError::UnknownOperator("REGEXP".into()));
+    let error = SqlExpression::parse("name REGEXP 'ab.*'").unwrap_err();
+    assert_eq!(error, SqlSyntaxError::UnknownOperator("REGEXP".into()));
 }
 
 #[test]
 fn length_depth_and_names_are_bounded() {
     let nested = |levels| format!("{}a = 1{}", "(".repeat(levels), ")".repeat(levels));
-    assert!(Expression::parse(&nested(60)).is_ok());
+    assert!(SqlExpression::parse(&nested(60)).is_ok());
     for text in [
         nested(20_000),
         format!("{}a", "NOT ".repeat(10_000)),
@@ -100,22 +100,25 @@ fn length_depth_and_names_are_bounded() {
         format!("a{}", " IS NULL".repeat(8_000)),
         format!("a{}", " CONTAINS 'x'".repeat(4_000)),
     ] {
-        assert_eq!(Expression::parse(&text).unwrap_err(), SyntaxError::TooDeep);
+        assert_eq!(
+            SqlExpression::parse(&text).unwrap_err(),
+            SqlSyntaxError::TooDeep
+        );
     }
     let many = |count: usize| {
         let terms: Vec<_> = (0..count).map(|at| format!("n{at} = '{at}'")).collect();
         terms.join(" OR ")
     };
-    let expression = Expression::parse(&many(256)).unwrap();
+    let expression = SqlExpression::parse(&many(256)).unwrap();
     assert!(expression.matches(&properties([("n255", "255")])));
     assert_eq!(
-        Expression::parse(&many(257)).unwrap_err(),
-        SyntaxError::TooManyNames
+        SqlExpression::parse(&many(257)).unwrap_err(),
+        SqlSyntaxError::TooManyNames
     );
     let long = format!("a = '{}'", "x".repeat(1 << 17));
     assert!(matches!(
-        Expression::parse(&long),
-        Err(SyntaxError::TooLong(_))
+        SqlExpression::parse(&long),
+        Err(SqlSyntaxError::TooLong(_))
     ));
 }
 
@@ -143,22 +146,22 @@ fn an_error_says_what_is_wrong_and_where() {
             "NULL cannot be compared; write IS NULL or IS NOT NULL",
         ),
     ] {
-        assert_eq!(Expression::parse(text).unwrap_err().to_string(), message);
+        assert_eq!(SqlExpression::parse(text).unwrap_err().to_string(), message);
     }
 }
 
 /// A condition as a tree; numbers are tenths, so that the reference compares whole numbers only.
 #[derive(Clone, Debug)]
-enum Term {
+enum ReferenceCondition {
     Number(&'static str, &'static str, i64),
     Text(&'static str, bool, &'static str),
     Between(&'static str, i64, i64, bool),
     In(&'static str, Vec<&'static str>, bool),
     IsNull(&'static str, bool),
     Contains(&'static str, &'static str, bool),
-    Not(Box<Term>),
-    And(Box<Term>, Box<Term>),
-    Or(Box<Term>, Box<Term>),
+    Not(Box<ReferenceCondition>),
+    And(Box<ReferenceCondition>, Box<ReferenceCondition>),
+    Or(Box<ReferenceCondition>, Box<ReferenceCondition>),
 }
 
 fn tenths(value: i64) -> String {
@@ -173,7 +176,7 @@ fn not(not: bool) -> &'static str {
     if not { "NOT " } else { "" }
 }
 
-impl Term {
+impl ReferenceCondition {
     fn write(&self) -> String {
         match self {
             Self::Number(name, operator, value) => format!("{name} {operator} {}", tenths(*value)),
@@ -253,27 +256,30 @@ fn word() -> impl Strategy<Value = &'static str> {
     prop::sample::select(vec!["us", "eu", "5", "5.5", "-3", "u"])
 }
 
-fn term() -> impl Strategy<Value = Term> {
+fn term() -> impl Strategy<Value = ReferenceCondition> {
     let operator = prop::sample::select(vec!["=", "<>", "<", "<=", ">", ">="]);
     let value = || prop_oneof![-60..60_i64, any::<i32>().prop_map(i64::from)];
     let leaf = prop_oneof![
-        (name(), operator, value()).prop_map(|(name, op, value)| Term::Number(name, op, value)),
-        (name(), any::<bool>(), word()).prop_map(|(name, not, text)| Term::Text(name, not, text)),
-        (name(), 0..60_i64, 0..60_i64, any::<bool>())
-            .prop_map(|(name, low, more, not)| Term::Between(name, low, low + more, not)),
+        (name(), operator, value())
+            .prop_map(|(name, op, value)| ReferenceCondition::Number(name, op, value)),
+        (name(), any::<bool>(), word())
+            .prop_map(|(name, not, text)| ReferenceCondition::Text(name, not, text)),
+        (name(), 0..60_i64, 0..60_i64, any::<bool>()).prop_map(|(name, low, more, not)| {
+            ReferenceCondition::Between(name, low, low + more, not)
+        }),
         (name(), prop::collection::vec(word(), 1..7), any::<bool>())
-            .prop_map(|(name, words, not)| Term::In(name, words, not)),
-        (name(), any::<bool>()).prop_map(|(name, not)| Term::IsNull(name, not)),
+            .prop_map(|(name, words, not)| ReferenceCondition::In(name, words, not)),
+        (name(), any::<bool>()).prop_map(|(name, not)| ReferenceCondition::IsNull(name, not)),
         (name(), word(), any::<bool>())
-            .prop_map(|(name, part, not)| Term::Contains(name, part, not)),
+            .prop_map(|(name, part, not)| ReferenceCondition::Contains(name, part, not)),
     ];
     leaf.prop_recursive(4, 24, 2, |inner| {
         let two = (inner.clone(), inner.clone());
         prop_oneof![
-            inner.prop_map(|term| Term::Not(Box::new(term))),
+            inner.prop_map(|term| ReferenceCondition::Not(Box::new(term))),
             two.clone()
-                .prop_map(|(one, other)| Term::And(Box::new(one), Box::new(other))),
-            two.prop_map(|(one, other)| Term::Or(Box::new(one), Box::new(other))),
+                .prop_map(|(one, other)| ReferenceCondition::And(Box::new(one), Box::new(other))),
+            two.prop_map(|(one, other)| ReferenceCondition::Or(Box::new(one), Box::new(other))),
         ]
     })
 }
@@ -291,7 +297,7 @@ proptest! {
     #[test]
     fn an_expression_is_what_its_parts_are(term in term(), message in message()) {
         let text = term.write();
-        let expression = Expression::parse(&text);
+        let expression = SqlExpression::parse(&text);
         prop_assert!(expression.is_ok(), "{text}: {expression:?}");
         let stored = properties(message.iter().map(|(name, value)| (*name, value.as_str())));
         prop_assert_eq!(expression.unwrap().matches(&stored), term.truth(&message) == 2, "{}", text);
@@ -308,7 +314,7 @@ proptest! {
         ], 0..12),
         message in prop::collection::vec(any::<u8>(), 0..64),
     ) {
-        if let Ok(expression) = Expression::parse(&words.join(" ")) {
+        if let Ok(expression) = SqlExpression::parse(&words.join(" ")) {
             expression.matches(&message);
         }
     }

@@ -8,8 +8,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::build::{LABEL_GROUP, Objects, names};
-use crate::plan::{Observed, ObservedPod, Replication};
+use crate::build::{ClusterObjects, LABEL_GROUP, names};
+use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
 use crate::validate::ValidatedCluster;
 
 /// How long a master must be absent before its group can be given up.
@@ -21,7 +21,7 @@ const ANNOTATION_STALE_ENTRY: &str = "rocketcluster.io/stale-lost-entry";
 
 /// The entry of a group in `lostBrokerGroups`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum LostGroupEntry {
     Missing,
     Stale,
     Current,
@@ -29,31 +29,37 @@ pub(super) enum Entry {
 
 /// The pods that are the master of a group, or may be. A ready pod may serve clients although it
 /// does not respond to the operator.
-fn possible_masters(observed: &Observed, group: i32) -> impl Iterator<Item = &ObservedPod> {
+fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Item = &ObservedPod> {
     observed
         .pods
         .iter()
         .filter(move |pod| names::group_of(&pod.name) == Some(group))
         .filter(|pod| match &pod.server {
             Some(server) if server.inventory.is_some() => true,
-            Some(server) => pod.ready && !matches!(server.replication, Replication::Slave { .. }),
+            Some(server) => {
+                pod.ready && !matches!(server.replication, ReplicationStatus::Slave { .. })
+            }
             None => pod.ready,
         })
 }
 
-pub(super) fn entry(cluster: &ValidatedCluster, observed: &Observed, group: i32) -> Entry {
+pub(super) fn entry(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+    group: i32,
+) -> LostGroupEntry {
     let name = names::broker_name(&cluster.broker.name_prefix, group);
     if !cluster.broker.scale_in.lost_broker_groups.contains(&name) {
-        return Entry::Missing;
+        return LostGroupEntry::Missing;
     }
     let is_stale = observed
         .stateful_set(&names::broker_group(&cluster.name, group))
         .is_none_or(|set| set.annotations().contains_key(ANNOTATION_STALE_ENTRY))
         || possible_masters(observed, group).any(|pod| pod.server.is_some());
     if is_stale {
-        Entry::Stale
+        LostGroupEntry::Stale
     } else {
-        Entry::Current
+        LostGroupEntry::Current
     }
 }
 
@@ -70,7 +76,7 @@ fn scope(cluster: &ValidatedCluster, set: &StatefulSet) -> Option<String> {
 /// Since when a group has had no master; `None` if it may have one.
 pub(super) fn absent_since(
     cluster: &ValidatedCluster,
-    observed: &Observed,
+    observed: &ObservedCluster,
     group: i32,
 ) -> Option<Timestamp> {
     let recorded = || {
@@ -92,9 +98,9 @@ pub(super) fn absent_since(
 /// Adds the annotations for the next reconcile. `wanted` is the number of groups in the spec.
 pub(in crate::plan) fn annotate(
     cluster: &ValidatedCluster,
-    observed: &Observed,
+    observed: &ObservedCluster,
     wanted: i32,
-    objects: &mut Objects,
+    objects: &mut ClusterObjects,
 ) {
     for set in &mut objects.stateful_sets {
         let name = set.name_any();
@@ -105,7 +111,7 @@ pub(in crate::plan) fn annotate(
         else {
             continue;
         };
-        if entry(cluster, observed, group) == Entry::Stale {
+        if entry(cluster, observed, group) == LostGroupEntry::Stale {
             set.annotations_mut()
                 .insert(ANNOTATION_STALE_ENTRY.to_owned(), "true".to_owned());
         }
@@ -125,14 +131,14 @@ pub(in crate::plan) fn annotate(
 }
 
 /// What the user can do about a group without a master.
-pub(super) fn remedy(entry: Entry, name: &str) -> Option<String> {
+pub(super) fn remedy(entry: LostGroupEntry, name: &str) -> Option<String> {
     const FIELD: &str = "spec.broker.scaleIn.lostBrokerGroups";
     let action = match entry {
-        Entry::Missing => format!("name {name} in {FIELD}"),
-        Entry::Stale => format!(
+        LostGroupEntry::Missing => format!("name {name} in {FIELD}"),
+        LostGroupEntry::Stale => format!(
             "remove {name} from {FIELD} and add it again, because the entry is older than this loss"
         ),
-        Entry::Current => return None,
+        LostGroupEntry::Current => return None,
     };
     Some(format!(
         "start the master again; if it is gone for good, {action}: then the group is removed, and consumers lose what they have not read there"

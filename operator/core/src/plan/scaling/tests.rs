@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::fixtures::{cluster, healthy};
-use crate::plan::{Plan, plan};
+use crate::plan::{ReconcilePlan, plan};
 
 fn groups(groups: i32, more: Value) -> ValidatedCluster {
     let mut broker = json!({"groups": groups});
@@ -15,23 +15,23 @@ fn groups(groups: i32, more: Value) -> ValidatedCluster {
 }
 
 /// `orders:4`, or `!orders:4` for an ordered topic.
-fn inventory(topics: &[&str]) -> Inventory {
+fn inventory(topics: &[&str]) -> BrokerInventory {
     let topic = |text: &&str| {
         let (name, queues) = text.trim_start_matches('!').split_once(':').unwrap();
-        let topic = Topic {
+        let topic = TopicSummary {
             write_queues: queues.parse().unwrap(),
             ordered: text.starts_with('!'),
         };
         (name.to_owned(), topic)
     };
-    Inventory {
+    BrokerInventory {
         topics: topics.iter().map(topic).collect(),
         consumer_groups: BTreeSet::from(["billing".to_owned()]),
     }
 }
 
 /// All masters tell these topics.
-fn observed(cluster: &ValidatedCluster, topics: &[&[&str]]) -> Observed {
+fn observed(cluster: &ValidatedCluster, topics: &[&[&str]]) -> ObservedCluster {
     let mut observed = healthy(cluster);
     for (group, topics) in topics.iter().enumerate() {
         server(&mut observed, group).inventory = Some(Arc::new(inventory(topics)));
@@ -39,25 +39,25 @@ fn observed(cluster: &ValidatedCluster, topics: &[&[&str]]) -> Observed {
     observed
 }
 
-fn server(observed: &mut Observed, group: usize) -> &mut crate::plan::ServerReport {
+fn server(observed: &mut ObservedCluster, group: usize) -> &mut crate::plan::ServerReport {
     let name = format!("demo-broker-{group}-0");
     let mut pods = observed.pods.iter_mut();
     let pod = pods.find(|pod| pod.name == name).unwrap();
     pod.server.as_mut().unwrap()
 }
 
-fn note(observed: &mut Observed, group: i32, closed: Closed) {
+fn note(observed: &mut ObservedCluster, group: i32, closed: GroupCloseReason) {
     let name = format!("demo-broker-{group}");
     let mut sets = observed.stateful_sets.iter_mut();
     let set = sets.find(|set| set.metadata.name.as_ref() == Some(&name));
     let annotations = set.unwrap().metadata.annotations.get_or_insert_default();
     annotations.insert(ANNOTATION_CLOSED.to_owned(), closed.as_str().to_owned());
     let values = &mut server(observed, group as usize).values;
-    values.insert(PERMISSION.to_owned(), ONLY_READ.to_owned());
+    values.insert(PERMISSION.to_owned(), PERM_READ_ONLY.to_owned());
 }
 
 /// `from → to: topics` of each copy.
-fn copies(plan: &Plan) -> Vec<String> {
+fn copies(plan: &ReconcilePlan) -> Vec<String> {
     let copies = plan.scaling.copies.iter();
     let short = |pod: &str| pod.replace("demo-broker-", "").replace("-0", "");
     copies
@@ -73,12 +73,12 @@ fn copies(plan: &Plan) -> Vec<String> {
         .collect()
 }
 
-fn removal(plan: &Plan) -> (ScaleInStep, i32) {
+fn removal(plan: &ReconcilePlan) -> (ScaleInStep, i32) {
     let step = plan.scaling.scale_in.as_ref().unwrap().step;
     (step, plan.cluster.broker.groups)
 }
 
-fn permission(plan: &Plan, pod: &str) -> bool {
+fn permission(plan: &ReconcilePlan, pod: &str) -> bool {
     !plan
         .objects
         .config_of(pod)
@@ -128,36 +128,36 @@ fn a_closed_group_goes_when_everything_is_read() {
         json!({"scaleIn": {"ignoredConsumerGroups": ["old"], "ignoredTopics": ["%DLQ%x"]}});
     let all: [&[&str]; 3] = [&["a:4"], &["a:4"], &["a:4"]];
     let mut seen = observed(&three, &all);
-    note(&mut seen, 2, Closed::Leaving);
-    let quiet = Unread {
+    note(&mut seen, 2, GroupCloseReason::Leaving);
+    let quiet = BrokerBacklog {
         quiet_ms: QUIET_MS,
-        ..Unread::default()
+        ..BrokerBacklog::default()
     };
-    let of_group = |name: &str, online: bool| Unread {
-        groups: vec![UnreadByGroup {
+    let of_group = |name: &str, online: bool| BrokerBacklog {
+        groups: vec![ConsumerGroupBacklog {
             name: name.to_owned(),
             messages: 7,
             online,
         }],
         ..quiet.clone()
     };
-    let of_topic = |name: &str| Unread {
+    let of_topic = |name: &str| BrokerBacklog {
         topics: BTreeMap::from([(name.to_owned(), 3)]),
         ..quiet.clone()
     };
     for (unread, goes, goes_if_ignored, is_stuck) in [
         (quiet.clone(), true, true, false),
         (
-            Unread {
+            BrokerBacklog {
                 quiet_ms: QUIET_MS - 1,
-                ..Unread::default()
+                ..BrokerBacklog::default()
             },
             false,
             false,
             false,
         ),
         (
-            Unread {
+            BrokerBacklog {
                 delayed: 1,
                 ..quiet.clone()
             },
@@ -166,7 +166,7 @@ fn a_closed_group_goes_when_everything_is_read() {
             false,
         ),
         (
-            Unread {
+            BrokerBacklog {
                 half: 1,
                 ..quiet.clone()
             },
@@ -220,18 +220,18 @@ fn a_closed_group_goes_when_everything_is_read() {
 fn a_larger_number_opens_a_group_again_and_a_hibernated_or_paused_cluster_keeps_its_groups() {
     let three = groups(3, json!({}));
     let mut seen = observed(&three, &[&["a:4"], &["a:4"], &["a:4"]]);
-    note(&mut seen, 2, Closed::Leaving);
+    note(&mut seen, 2, GroupCloseReason::Leaving);
     let next = plan(&three, &seen);
-    assert!(permission(&next, "demo-broker-2-0") && next.scaling.is_settled());
+    assert!(permission(&next, "demo-broker-2-0") && next.scaling.is_converged());
     for field in ["hibernated", "paused"] {
         let still = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}, field: true}));
         let next = plan(&still, &seen);
         assert_eq!(
             (next.cluster.broker.groups, &next.scaling),
-            (3, &Scaling::default())
+            (3, &ScalingPlan::default())
         );
         assert!(!permission(&next, "demo-broker-2-0"), "{field}");
-        assert_eq!(questions(&still, &seen), Questions::default());
+        assert_eq!(required_reports(&still, &seen), RequiredReports::default());
     }
 }
 
@@ -242,7 +242,7 @@ fn a_group_whose_stateful_set_is_being_made_again_is_still_there() {
     let is_there = |set: &StatefulSet| set.metadata.name.as_deref() != Some("demo-broker-2");
     seen.stateful_sets.retain(is_there);
     let next = plan(&three, &seen);
-    assert!(permission(&next, "demo-broker-2-0") && next.scaling.is_settled());
+    assert!(permission(&next, "demo-broker-2-0") && next.scaling.is_converged());
     let next = plan(&groups(2, json!({})), &seen);
     assert_eq!(removal(&next), (ScaleInStep::Draining, 3));
 }
@@ -267,15 +267,15 @@ fn volumes_follow_the_rule_for_scaling_when_a_group_leaves() {
 fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     let (two, three) = (groups(2, json!({})), groups(3, json!({})));
     // A new cluster begins with all groups open.
-    let new = plan(&three, &Observed::default());
+    let new = plan(&three, &ObservedCluster::default());
     assert!(permission(&new, "demo-broker-2-0"));
     let first = plan(&three, &observed(&two, &[&[], &[]]));
     assert!(!permission(&first, "demo-broker-2-0") && permission(&first, "demo-broker-1-0"));
 
     let others: [&[&str]; 2] = [&["a:4", "!keyed:4"], &["a:4", "b:2"]];
     let mut seen = observed(&three, &others);
-    note(&mut seen, 2, Closed::Joining);
-    assert!(questions(&three, &seen).inventory);
+    note(&mut seen, 2, GroupCloseReason::Joining);
+    assert!(required_reports(&three, &seen).inventory);
     let waits = plan(&three, &seen);
     assert_eq!(
         waits.waiting.as_deref(),
@@ -294,7 +294,7 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
 
     server(&mut seen, 2).inventory = Some(Arc::new(inventory(&["a:4", "b:2"])));
     let open = plan(&three, &seen);
-    assert!(permission(&open, "demo-broker-2-0") && open.scaling.is_settled());
+    assert!(permission(&open, "demo-broker-2-0") && open.scaling.is_converged());
     // A group whose master is gone holds this up until the user gives it up.
     server(&mut seen, 0).inventory = None;
     assert!(!permission(&plan(&three, &seen), "demo-broker-2-0"));
@@ -324,7 +324,7 @@ fn lists_of_order_topics_follow_the_groups() {
         ("b-0:8;", None, &["b-0", "b-1"], Some("b-0:8;b-1:4")),
         ("b-0:8;b-1:4", None, &["b-0", "b-1"], None),
     ] {
-        let got = corrected(list, leaving, &queues(others));
+        let got = corrected_order_conf(list, leaving, &queues(others));
         assert_eq!(got.as_deref(), expected, "{list} without {leaving:?}");
     }
     let (three, two) = (groups(3, json!({})), groups(2, json!({})));
@@ -382,7 +382,11 @@ fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
 }
 
 /// Advances the clock, plans, and applies the StatefulSets.
-fn reconcile_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut Observed) -> Plan {
+fn reconcile_after(
+    seconds: i64,
+    cluster: &ValidatedCluster,
+    seen: &mut ObservedCluster,
+) -> ReconcilePlan {
     seen.now += SignedDuration::from_secs(seconds);
     for set in &mut seen.stateful_sets {
         set.metadata.uid.get_or_insert_with(|| "first".to_owned());
@@ -392,7 +396,7 @@ fn reconcile_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut Observed
     next
 }
 
-fn is_removed_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut Observed) -> bool {
+fn is_removed_after(seconds: i64, cluster: &ValidatedCluster, seen: &mut ObservedCluster) -> bool {
     removal(&reconcile_after(seconds, cluster, seen)).0 == ScaleInStep::Removing
 }
 

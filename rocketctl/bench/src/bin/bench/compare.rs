@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
-use bench::load::{self, Load, Report};
+use bench::load::{self, LoadReport, Workload};
 
 use super::cost::{self, CheckArgs};
 use super::failover;
-use super::rows;
-use super::servers::{self, Mode, Servers, Side};
+use super::scenarios;
+use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
 
 #[derive(Args, Debug)]
 pub(crate) struct CompareArgs {
@@ -26,7 +26,7 @@ pub(crate) struct CompareArgs {
         default_value = "send,start,memory",
         value_delimiter = ','
     )]
-    rows: Vec<Row>,
+    rows: Vec<Scenario>,
     /// Pairs of runs for each load.
     #[arg(long, default_value_t = 5)]
     pub(super) pairs: usize,
@@ -63,7 +63,7 @@ pub(crate) struct CompareArgs {
 
 /// One block of results. Its name is also in the marks of the Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Row {
+pub(super) enum Scenario {
     /// Sends with ASYNC_FLUSH, a new one for each answer: TPS, broker CPU per message, p50, p99.
     Send,
     /// 5,000 sends a second, independent of the answers: p50, p99.
@@ -121,33 +121,33 @@ pub(super) enum Row {
     All,
 }
 
-const ALL: [Row; 26] = [
-    Row::Send,
-    Row::Open,
-    Row::Transactions,
-    Row::SyncFlush,
-    Row::Pull,
-    Row::Filter,
-    Row::Timers,
-    Row::Grpc,
-    Row::Pop,
-    Row::Leases,
-    Row::Memory,
-    Row::Signed,
-    Row::Tls,
-    Row::Access,
-    Row::Console,
-    Row::Start,
-    Row::Restart,
-    Row::Queues,
-    Row::Backlog,
-    Row::Stall,
-    Row::Throttled,
-    Row::FirstSecond,
-    Row::Cost,
-    Row::SyncMaster,
-    Row::Dledger,
-    Row::Failover,
+const ALL: [Scenario; 26] = [
+    Scenario::Send,
+    Scenario::Open,
+    Scenario::Transactions,
+    Scenario::SyncFlush,
+    Scenario::Pull,
+    Scenario::Filter,
+    Scenario::Timers,
+    Scenario::Grpc,
+    Scenario::Pop,
+    Scenario::Leases,
+    Scenario::Memory,
+    Scenario::Signed,
+    Scenario::Tls,
+    Scenario::Access,
+    Scenario::Console,
+    Scenario::Start,
+    Scenario::Restart,
+    Scenario::Queues,
+    Scenario::Backlog,
+    Scenario::Stall,
+    Scenario::Throttled,
+    Scenario::FirstSecond,
+    Scenario::Cost,
+    Scenario::SyncMaster,
+    Scenario::Dledger,
+    Scenario::Failover,
 ];
 
 /// Seconds at the beginning of each run that are not measured.
@@ -158,15 +158,15 @@ const WARMING_RUN: f64 = 3.0;
 /// This many consecutive runs are compared with the same number before them.
 const WARM_RUNS: usize = 4;
 /// The original counts as warm when it got faster by less than this share.
-const STILL: f64 = 0.02;
+const WARMUP_TOLERANCE: f64 = 0.02;
 
 /// The part of the disk that must be free to compare brokers: that of the original deletes files above 75 %.
-const LEAST_FREE: f64 = 0.25;
+const MIN_FREE_DISK: f64 = 0.25;
 /// The same to count what our broker does, which refuses sends above 90 %.
-const LEAST_FREE_FOR_CHECK: f64 = 0.12;
+const MIN_FREE_DISK_FOR_CHECK: f64 = 0.12;
 
 /// Settings and folders of a run.
-pub(super) struct Bench<'a> {
+pub(super) struct BenchContext<'a> {
     pub(super) args: &'a CompareArgs,
     pub(super) dir: PathBuf,
     /// The part of the disk that must be free.
@@ -178,7 +178,7 @@ pub(super) struct Bench<'a> {
 
 /// A line of the result table.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct ResultRow {
     pub(super) what: String,
     pub(super) original: String,
     pub(super) ours: String,
@@ -188,13 +188,13 @@ pub(super) struct Line {
     pub(super) met: Option<bool>,
 }
 
-impl Line {
+impl ResultRow {
     /// An absolute result of our broker that must not be above `bar`.
     pub(super) fn at_most(what: impl Into<String>, ours: f64, unit: &str, bar: f64) -> Self {
-        Line {
+        ResultRow {
             what: what.into(),
             original: "–".into(),
-            ours: format!("{} {unit}", figure(ours)),
+            ours: format!("{} {unit}", format_number(ours)),
             better: "–".into(),
             range: String::new(),
             bar: format!("≤ {bar} {unit}"),
@@ -204,16 +204,16 @@ impl Line {
 
     /// The same without a bar.
     pub(super) fn reported(what: impl Into<String>, ours: f64, unit: &str) -> Self {
-        Line {
+        ResultRow {
             bar: "–".into(),
             met: None,
             ..Self::at_most(what, ours, unit, f64::MAX)
         }
     }
 
-    pub(super) fn original(self, value: f64, unit: &str, better: f64) -> Self {
-        Line {
-            original: format!("{} {unit}", figure(value)),
+    pub(super) fn upstream(self, value: f64, unit: &str, better: f64) -> Self {
+        ResultRow {
+            original: format!("{} {unit}", format_number(value)),
             better: format!("{better:.2}×"),
             ..self
         }
@@ -221,7 +221,7 @@ impl Line {
 }
 
 /// Three significant digits, with thousands separators.
-fn figure(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value.abs() {
         v if v >= 1000.0 => {
             let digits = format!("{value:.0}");
@@ -241,18 +241,18 @@ fn figure(value: f64) -> String {
 }
 
 /// A measured value of a pair of runs.
-pub(super) struct Measure {
+pub(super) struct ComparedMetric {
     what: &'static str,
     unit: &'static str,
-    value: fn(&Report) -> f64,
+    value: fn(&LoadReport) -> f64,
     more_is_better: bool,
     /// The least ratio.
     bar: Option<f64>,
 }
 
-impl Measure {
+impl ComparedMetric {
     pub(super) fn tps(bar: f64) -> Self {
-        Measure {
+        ComparedMetric {
             what: "TPS",
             unit: "/s",
             value: |r| r.messages_per_second,
@@ -262,7 +262,7 @@ impl Measure {
     }
 
     pub(super) fn cpu(bar: f64) -> Self {
-        Measure {
+        ComparedMetric {
             what: "broker CPU per message",
             unit: "µs",
             value: |r| r.broker_cpu_us_per_message.unwrap_or(f64::NAN),
@@ -272,7 +272,7 @@ impl Measure {
     }
 
     pub(super) fn p50() -> Self {
-        Measure {
+        ComparedMetric {
             what: "p50",
             unit: "ms",
             value: |r| r.p50_ms,
@@ -282,7 +282,7 @@ impl Measure {
     }
 
     pub(super) fn p99(bar: Option<f64>) -> Self {
-        Measure {
+        ComparedMetric {
             what: "p99",
             value: |r| r.p99_ms,
             bar,
@@ -294,7 +294,7 @@ impl Measure {
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
     ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
     ensure!((1..=1_000).contains(&args.kills), "--kills: 1 to 1,000");
-    let rows: Vec<Row> = match args.rows.contains(&Row::All) {
+    let rows: Vec<Scenario> = match args.rows.contains(&Scenario::All) {
         true => ALL.to_vec(),
         false => args.rows.clone(),
     };
@@ -307,14 +307,14 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         }
     }
     let name = format!("bench-compare-{}", std::process::id());
-    let bench = Bench {
+    let bench = BenchContext {
         args,
         dir: args
             .work_dir
             .clone()
             .unwrap_or_else(std::env::temp_dir)
             .join(name),
-        least_free: LEAST_FREE,
+        least_free: MIN_FREE_DISK,
         cache: cache_dir()?,
         warmed: RefCell::default(),
     };
@@ -346,7 +346,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
 /// Runs a measurement of our broker alone, in a folder of its own.
 pub(super) fn for_check<T>(
     args: &CheckArgs,
-    measure: impl FnOnce(&Bench<'_>) -> Result<T>,
+    measure: impl FnOnce(&BenchContext<'_>) -> Result<T>,
 ) -> Result<T> {
     let name = format!("bench-check-{}", std::process::id());
     let args = CompareArgs {
@@ -362,14 +362,14 @@ pub(super) fn for_check<T>(
         write: None,
         work_dir: args.work_dir.clone(),
     };
-    let bench = Bench {
+    let bench = BenchContext {
         dir: args
             .work_dir
             .clone()
             .unwrap_or_else(std::env::temp_dir)
             .join(name),
         args: &args,
-        least_free: LEAST_FREE_FOR_CHECK,
+        least_free: MIN_FREE_DISK_FOR_CHECK,
         cache: PathBuf::new(),
         warmed: RefCell::default(),
     };
@@ -387,64 +387,82 @@ fn cache_dir() -> Result<PathBuf> {
         .join("rocketcluster"))
 }
 
-fn name_of(row: Row) -> String {
+fn name_of(row: Scenario) -> String {
     row.to_possible_value()
         .map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-impl Bench<'_> {
-    fn row(&self, row: Row) -> Result<Vec<Line>> {
+impl BenchContext<'_> {
+    fn row(&self, row: Scenario) -> Result<Vec<ResultRow>> {
         match row {
-            Row::Send => rows::send(self),
-            Row::Open => rows::open(self),
-            Row::Transactions => rows::transactions(self),
-            Row::SyncFlush => rows::sync_flush(self),
-            Row::Pull => rows::pull(self),
-            Row::Filter => rows::filter(self),
-            Row::Timers => rows::timers(self),
-            Row::Grpc => rows::grpc(self),
-            Row::Pop => rows::pop(self),
-            Row::Leases => rows::leases(self),
-            Row::Memory => rows::memory(self),
-            Row::Signed => rows::signed(self),
-            Row::Tls => rows::tls(self),
-            Row::Access => rows::access(self),
-            Row::Console => super::console::measure(self),
-            Row::Start => rows::start(self),
-            Row::Restart => rows::restart(self),
-            Row::Queues => rows::queues(self),
-            Row::Backlog => rows::backlog(self),
-            Row::Stall => rows::stall(self),
-            Row::Throttled => rows::throttled(self),
-            Row::FirstSecond => rows::first_second(self),
-            Row::Cost => cost::measure(self),
-            Row::SyncMaster => rows::sync_master(self),
-            Row::Dledger => rows::dledger(self),
-            Row::Failover => failover::measure(self),
-            Row::All => bail!("`all` is not a row"),
+            Scenario::Send => scenarios::send(self),
+            Scenario::Open => scenarios::open(self),
+            Scenario::Transactions => scenarios::transactions(self),
+            Scenario::SyncFlush => scenarios::sync_flush(self),
+            Scenario::Pull => scenarios::pull(self),
+            Scenario::Filter => scenarios::filter(self),
+            Scenario::Timers => scenarios::timers(self),
+            Scenario::Grpc => scenarios::grpc(self),
+            Scenario::Pop => scenarios::pop(self),
+            Scenario::Leases => scenarios::leases(self),
+            Scenario::Memory => scenarios::memory(self),
+            Scenario::Signed => scenarios::signed(self),
+            Scenario::Tls => scenarios::tls(self),
+            Scenario::Access => scenarios::access(self),
+            Scenario::Console => super::console::measure(self),
+            Scenario::Start => scenarios::start(self),
+            Scenario::Restart => scenarios::restart(self),
+            Scenario::Queues => scenarios::queues(self),
+            Scenario::Backlog => scenarios::backlog(self),
+            Scenario::Stall => scenarios::stall(self),
+            Scenario::Throttled => scenarios::throttled(self),
+            Scenario::FirstSecond => scenarios::first_second(self),
+            Scenario::Cost => cost::measure(self),
+            Scenario::SyncMaster => scenarios::sync_master(self),
+            Scenario::Dledger => scenarios::dledger(self),
+            Scenario::Failover => failover::measure(self),
+            Scenario::All => bail!("`all` is not a row"),
         }
     }
 
-    pub(super) fn start(&self, side: Side, mode: Mode, extra: &str) -> Result<Servers> {
+    pub(super) fn start(
+        &self,
+        side: BrokerImplementation,
+        mode: DeploymentMode,
+        extra: &str,
+    ) -> Result<BenchCluster> {
         self.check_space()?;
         let dir = self.dir.join(match side {
-            Side::Original => "original",
-            Side::Baseline => "baseline",
-            Side::Ours => "ours",
+            BrokerImplementation::Original => "original",
+            BrokerImplementation::Baseline => "baseline",
+            BrokerImplementation::Ours => "ours",
         });
         servers::start(side, mode, &dir, &self.cache, extra)
     }
 
     /// Starts only our servers, with the broker under another program such as strace.
-    pub(super) fn start_under(&self, wrap: &[String], extra: &str) -> Result<Servers> {
+    pub(super) fn start_under(&self, wrap: &[String], extra: &str) -> Result<BenchCluster> {
         self.check_space()?;
         let dir = self.dir.join("ours");
-        servers::start_under(wrap, Side::Ours, Mode::Alone, &dir, &self.cache, extra)
+        servers::start_under(
+            wrap,
+            BrokerImplementation::Ours,
+            DeploymentMode::Alone,
+            &dir,
+            &self.cache,
+            extra,
+        )
     }
 
     /// Starts only our servers, in another folder.
-    pub(super) fn start_in(&self, dir: &Path, extra: &str) -> Result<Servers> {
-        servers::start(Side::Ours, Mode::Alone, dir, &self.cache, extra)
+    pub(super) fn start_in(&self, dir: &Path, extra: &str) -> Result<BenchCluster> {
+        servers::start(
+            BrokerImplementation::Ours,
+            DeploymentMode::Alone,
+            dir,
+            &self.cache,
+            extra,
+        )
     }
 
     /// Brokers refuse sends on a disk that is nearly full, which would falsify the result.
@@ -466,10 +484,10 @@ impl Bench<'_> {
     pub(super) fn pairs(
         &self,
         label: &str,
-        [original, ours]: [&Servers; 2],
-        load: &dyn Fn(&Servers) -> Load,
-        measures: &[Measure],
-    ) -> Result<Vec<Line>> {
+        [original, ours]: [&BenchCluster; 2],
+        load: &dyn Fn(&BenchCluster) -> Workload,
+        measures: &[ComparedMetric],
+    ) -> Result<Vec<ResultRow>> {
         self.prepared_pairs(label, [original, ours], &|_| Ok(()), load, measures)
     }
 
@@ -477,17 +495,17 @@ impl Bench<'_> {
     pub(super) fn prepared_pairs(
         &self,
         label: &str,
-        [original, ours]: [&Servers; 2],
-        prepare: &dyn Fn(&Servers) -> Result<()>,
-        load: &dyn Fn(&Servers) -> Load,
-        measures: &[Measure],
-    ) -> Result<Vec<Line>> {
-        let measure = |servers: &Servers, seconds: f64, warmup: f64| -> Result<Report> {
+        [original, ours]: [&BenchCluster; 2],
+        prepare: &dyn Fn(&BenchCluster) -> Result<()>,
+        load: &dyn Fn(&BenchCluster) -> Workload,
+        measures: &[ComparedMetric],
+    ) -> Result<Vec<ResultRow>> {
+        let measure = |servers: &BenchCluster, seconds: f64, warmup: f64| -> Result<LoadReport> {
             // Writes back what the last run left in the page cache, so that this run need not.
             rustix::fs::sync();
             servers.freeze(false)?;
             prepare(servers)?;
-            let report = load::run(&Load {
+            let report = load::run(&Workload {
                 warmup: Duration::from_secs_f64(warmup),
                 duration: Duration::from_secs_f64(seconds),
                 ..load(servers)
@@ -497,7 +515,7 @@ impl Bench<'_> {
         };
         original.freeze(true)?;
         ours.freeze(true)?;
-        if original.side == Side::Original {
+        if original.side == BrokerImplementation::Original {
             let warmed = self.warm(|| measure(original, WARMING_RUN, 0.0))?;
             eprintln!("{label}: {warmed}");
             self.warmed.borrow_mut().push(format!("{label} {warmed}"));
@@ -509,7 +527,7 @@ impl Bench<'_> {
         for n in 1..=self.args.pairs {
             let a = measure(original, self.args.duration, SHORT_WARMUP)?;
             let b = measure(ours, self.args.duration, SHORT_WARMUP)?;
-            eprintln!("{label} pair {n}: {}", said(&a, &b));
+            eprintln!("{label} pair {n}: {}", describe_pair(&a, &b));
             ensure!(
                 b.failures == 0,
                 "ours refused {} messages: {:?}",
@@ -524,7 +542,7 @@ impl Bench<'_> {
     }
 
     /// Puts load on the original until it gets no faster, and returns a text with the time that this took.
-    fn warm(&self, run: impl Fn() -> Result<Report>) -> Result<String> {
+    fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<String> {
         let mut costs = Vec::new();
         loop {
             // The CPU time per message is a better measure than the throughput, because other programs use the machine,
@@ -532,7 +550,7 @@ impl Bench<'_> {
             let report = run()?;
             costs.push(report.broker_cpu_us_per_message.context("no CPU time")?);
             let seconds = costs.len() as f64 * WARMING_RUN;
-            if stands_still(&costs) {
+            if has_stabilized(&costs) {
                 return Ok(format!("warm after {seconds:.0} s"));
             }
             if seconds >= self.args.warmup {
@@ -542,7 +560,7 @@ impl Bench<'_> {
         }
     }
 
-    fn render(&self, row: Row, lines: &[Line]) -> String {
+    fn render(&self, row: Scenario, lines: &[ResultRow]) -> String {
         let args = self.args;
         let mut t = String::new();
         let _ = writeln!(
@@ -604,8 +622,8 @@ fn cpu_model() -> String {
         )
 }
 
-fn said(a: &Report, b: &Report) -> String {
-    let cpu = |r: &Report| r.broker_cpu_us_per_message.unwrap_or(f64::NAN);
+fn describe_pair(a: &LoadReport, b: &LoadReport) -> String {
+    let cpu = |r: &LoadReport| r.broker_cpu_us_per_message.unwrap_or(f64::NAN);
     let mut text = format!(
         "{:.0}/s and {:.0}/s; {:.1} and {:.1} µs; p99 {:.2} and {:.2} ms",
         a.messages_per_second,
@@ -628,8 +646,8 @@ fn said(a: &Report, b: &Report) -> String {
     text
 }
 
-impl Measure {
-    fn line(&self, label: &str, pairs: &[(Report, Report)]) -> Line {
+impl ComparedMetric {
+    fn line(&self, label: &str, pairs: &[(LoadReport, LoadReport)]) -> ResultRow {
         let better: Vec<f64> = pairs
             .iter()
             .map(|(a, b)| {
@@ -641,10 +659,14 @@ impl Measure {
         let (low, high) = better
             .iter()
             .fold((f64::MAX, f64::MIN), |(l, h), &x| (l.min(x), h.max(x)));
-        let side = |f: &dyn Fn(&(Report, Report)) -> f64| {
-            format!("{} {}", figure(median(pairs.iter().map(f))), self.unit)
+        let side = |f: &dyn Fn(&(LoadReport, LoadReport)) -> f64| {
+            format!(
+                "{} {}",
+                format_number(median(pairs.iter().map(f))),
+                self.unit
+            )
         };
-        Line {
+        ResultRow {
             what: format!("{label} {}", self.what),
             original: side(&|p| (self.value)(&p.0)),
             ours: side(&|p| (self.value)(&p.1)),
@@ -657,7 +679,7 @@ impl Measure {
 }
 
 /// Whether the last runs needed as much CPU time as those before them.
-fn stands_still(costs: &[f64]) -> bool {
+fn has_stabilized(costs: &[f64]) -> bool {
     let Some((before, last)) = costs
         .last_chunk::<{ 2 * WARM_RUNS }>()
         .map(|runs| runs.split_at(WARM_RUNS))
@@ -665,7 +687,7 @@ fn stands_still(costs: &[f64]) -> bool {
         return false;
     };
     let [before, last] = [before, last].map(|runs| median(runs.iter().copied()));
-    last >= before * (1.0 - STILL)
+    last >= before * (1.0 - WARMUP_TOLERANCE)
 }
 
 /// Parses `16x32`: connections, and requests in flight on each.
@@ -723,10 +745,10 @@ mod tests {
     fn the_original_is_warm_when_it_gets_no_faster() {
         let warming = [90.0, 60.0, 40.0, 30.0, 25.0, 22.0, 21.0, 20.0];
         let warm = [20.0, 21.0, 20.0, 19.8, 20.1, 20.0, 19.9, 20.2];
-        assert!(!stands_still(&warm[1..]));
-        assert!(!stands_still(&warming));
-        assert!(!stands_still(&[warming, warm].concat()[..12]));
-        assert!(stands_still(&[warming, warm].concat()));
+        assert!(!has_stabilized(&warm[1..]));
+        assert!(!has_stabilized(&warming));
+        assert!(!has_stabilized(&[warming, warm].concat()[..12]));
+        assert!(has_stabilized(&[warming, warm].concat()));
     }
 
     #[test]
@@ -739,7 +761,7 @@ mod tests {
             (1_234_567.0, "1,234,567"),
             (123_456.0, "123,456"),
         ] {
-            assert_eq!(figure(value), text);
+            assert_eq!(format_number(value), text);
         }
     }
 

@@ -8,28 +8,32 @@ use serde_json::{Value, json};
 
 use bench::process;
 
-use super::compare::{Bench, Line, median};
-use super::rows::{ASYNC, MIB};
-use super::servers::{Mode, Side};
+use super::compare::{BenchContext, ResultRow, median};
+use super::scenarios::{ASYNC, MIB};
+use super::servers::{BrokerImplementation, DeploymentMode};
 
 const BROKERS: usize = 50;
 const TOPICS: usize = 5_000;
 /// Each topic is on so many brokers.
 const COPIES: usize = 2;
 /// How often a page is opened; the median counts.
-const LOOKS: usize = 5;
+const PAGE_LOADS: usize = 5;
 /// How long browsers show pages while the requests to the brokers are counted.
 const WATCHED: Duration = Duration::from_secs(60);
 
 /// The row `console`.
-pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let dir = bench.dir.join("ours");
     for broker in 0..BROKERS {
         let folder = dir.join(format!("b{broker}/store/config"));
         fs::create_dir_all(&folder)?;
         fs::write(folder.join("topics.json"), topics(broker).to_string())?;
     }
-    let servers = bench.start(Side::Ours, Mode::Masters(BROKERS), ASYNC)?;
+    let servers = bench.start(
+        BrokerImplementation::Ours,
+        DeploymentMode::Masters(BROKERS),
+        ASYNC,
+    )?;
     let console = servers.console()?;
     let timed = |path: &str| -> Result<(f64, usize)> {
         let began = Instant::now();
@@ -43,8 +47,8 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
         .map(|name| Ok(timed(&format!("/assets/{name}"))?.1))
         .sum::<Result<usize>>()?;
     let mut lines = vec![
-        Line::at_most("first page", first, "ms", 100.0),
-        Line::at_most(
+        ResultRow::at_most("first page", first, "ms", 100.0),
+        ResultRow::at_most(
             "first page with its style, script and icon",
             (size + assets) as f64 / 1024.0,
             "KiB",
@@ -63,12 +67,12 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
         ("producers", "/clients"),
     ] {
         let (fresh, _) = timed(path)?;
-        let again = (0..LOOKS).map(|_| Ok(timed(path)?.0));
+        let again = (0..PAGE_LOADS).map(|_| Ok(timed(path)?.0));
         let again = median(again.collect::<Result<Vec<_>>>()?.into_iter());
         let opened = format!("{cluster} {page}, opened first");
-        lines.push(Line::at_most(opened, fresh, "ms", 300.0));
-        lines.push(Line::at_most(
-            format!("{cluster} {page}, opened again, median of {LOOKS}"),
+        lines.push(ResultRow::at_most(opened, fresh, "ms", 300.0));
+        lines.push(ResultRow::at_most(
+            format!("{cluster} {page}, opened again, median of {PAGE_LOADS}"),
             again,
             "ms",
             300.0,
@@ -92,13 +96,13 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
         let busy = (cpu()? - busy) / seconds - idle;
         let open = format!("{cluster} a browser shows the {page},");
         lines.extend([
-            Line::at_most(
+            ResultRow::at_most(
                 format!("{open} requests to all brokers"),
                 (servers.requests()? - asked) as f64 / seconds * 60.0,
                 "/min",
                 350.0,
             ),
-            Line::at_most(
+            ResultRow::at_most(
                 format!("{open} CPU time of a broker"),
                 (busy / BROKERS as f64 * 100.0).max(0.0),
                 "% of a core",
@@ -107,7 +111,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
         ]);
     }
     let (memory, _) = process::memory(console.pid())?;
-    lines.push(Line::at_most(
+    lines.push(ResultRow::at_most(
         format!("{cluster} RSS of the console"),
         memory as f64 / MIB,
         "MiB",

@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
-use bench::load::{self, Kind, Load};
+use bench::load::{self, Workload, WorkloadKind};
 
-use super::compare::{Bench, Line};
-use super::rows::{self, installed};
-use super::servers::Servers;
+use super::compare::{BenchContext, ResultRow};
+use super::scenarios::{self, installed};
+use super::servers::BenchCluster;
 
 #[derive(Args, Debug)]
 pub(crate) struct CheckArgs {
     /// What to count. Default: everything.
     #[arg(value_enum)]
-    counts: Vec<Count>,
+    counts: Vec<CostMetric>,
     /// Directory for the store of the broker. Default: a temporary directory.
     #[arg(long)]
     pub(super) work_dir: Option<PathBuf>,
@@ -31,7 +31,7 @@ pub(crate) struct CheckArgs {
 
 /// What is counted of a message in the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Count {
+pub(super) enum CostMetric {
     /// User instructions of a send.
     Send,
     /// User instructions of a pulled message that is in the memory of the broker.
@@ -48,9 +48,9 @@ pub(super) enum Count {
     HandOffs,
 }
 
-impl Count {
+impl CostMetric {
     /// The highest value that passes, some per cent above what is measured.
-    fn bar(self) -> f64 {
+    fn threshold(self) -> f64 {
         match self {
             Self::Send => 11_000.0,
             Self::Pull => 1_150.0,
@@ -63,7 +63,7 @@ impl Count {
         }
     }
 
-    fn what(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Self::Send => "user instructions per send, 64x1, 1 KiB (callgrind)",
             Self::Pull => "user instructions per pulled message, 1 KiB, 32 a call (callgrind)",
@@ -79,9 +79,9 @@ impl Count {
         }
     }
 
-    fn measure(self, bench: &Bench<'_>, profiles: Option<&Path>) -> Result<f64> {
+    fn measure(self, bench: &BenchContext<'_>, profiles: Option<&Path>) -> Result<f64> {
         let profile = profiles.map(|dir| dir.join(format!("{self:?}.callgrind")));
-        let instructions = |conf, before: Prepare, measured: Run| {
+        let instructions = |conf, before: SetupFn, measured: WorkloadFn| {
             instructions(bench, conf, before, measured, profile.as_deref())
         };
         match self {
@@ -100,9 +100,9 @@ impl Count {
 }
 
 /// Puts load on the broker; returns how many messages that were.
-type Run = fn(&Servers) -> Result<u64>;
+type WorkloadFn = fn(&BenchCluster) -> Result<u64>;
 /// Creates topics, files and buffers, which must not be counted; returns connections that stay open.
-type Prepare = fn(&Servers) -> Result<Option<TcpStream>>;
+type SetupFn = fn(&BenchCluster) -> Result<Option<TcpStream>>;
 
 const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
 /// So little memory for new messages that most pulls read from files.
@@ -119,15 +119,20 @@ const TO_PULL: u64 = 8_000;
 /// Fewer messages would say more about the beginning than about a message.
 const MEASURED: u64 = 10_000;
 /// How long a tracer may take to write its result.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(20);
+const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a broker may take for [`MEASURED`] messages while its instructions are counted.
-const MEASURED_WITHIN: Duration = Duration::from_secs(120);
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
-    let counts = Count::value_variants().iter();
-    let line = |count: &Count| {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let counts = CostMetric::value_variants().iter();
+    let line = |count: &CostMetric| {
         let value = count.measure(bench, None)?;
-        Ok(Line::at_most(count.what(), value, "", count.bar()))
+        Ok(ResultRow::at_most(
+            count.description(),
+            value,
+            "",
+            count.threshold(),
+        ))
     };
     tools()?;
     counts.map(line).collect()
@@ -146,7 +151,7 @@ fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
     let mut all = 0;
     while all < messages {
         ensure!(
-            began.elapsed() < MEASURED_WITHIN,
+            began.elapsed() < MEASUREMENT_TIMEOUT,
             "only {all} messages went through"
         );
         all += load()?;
@@ -154,47 +159,50 @@ fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
     Ok(all)
 }
 
-fn sends(servers: &Servers, connections: usize, seconds: f64) -> Result<u64> {
-    let report = load::run(&Load {
+fn sends(servers: &BenchCluster, connections: usize, seconds: f64) -> Result<u64> {
+    let report = load::run(&Workload {
         duration: Duration::from_secs_f64(seconds),
-        ..Load::sends(servers.broker, connections, 1)
+        ..Workload::sends(servers.broker, connections, 1)
     })?;
     ensure!(report.failures == 0, "refused: {:?}", report.first_failure);
     Ok(report.messages)
 }
 
-fn warm(servers: &Servers) -> Result<Option<TcpStream>> {
+fn warm(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     sends(servers, 64, 0.5)?;
     Ok(None)
 }
 
-fn warm_with_pulls(servers: &Servers) -> Result<Option<TcpStream>> {
+fn warm_with_pulls(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     warm(servers)?;
-    rows::make_topic(servers, "Waiting", WAITING)?;
+    scenarios::make_topic(servers, "Waiting", WAITING)?;
     load::waiting_pulls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
 }
 
-fn measured_sends(servers: &Servers) -> Result<u64> {
+fn measured_sends(servers: &BenchCluster) -> Result<u64> {
     at_least(MEASURED, || sends(servers, 64, 3.0))
 }
 
 /// Sends messages to pull, and pulls once so that everything is created.
-fn fill(servers: &Servers) -> Result<Option<TcpStream>> {
-    rows::send_messages(&Load::sends(servers.broker, 4, 4), TO_PULL)?;
-    pulls(Load::sends(servers.broker, 4, 1), 0.5)?;
+fn fill(servers: &BenchCluster) -> Result<Option<TcpStream>> {
+    scenarios::send_messages(&Workload::sends(servers.broker, 4, 4), TO_PULL)?;
+    pulls(Workload::sends(servers.broker, 4, 1), 0.5)?;
     Ok(None)
 }
 
-fn fill_filtered(servers: &Servers) -> Result<Option<TcpStream>> {
-    let load = rows::filtered(Load::sends(servers.broker, 4, 4));
-    rows::send_messages(&load, TO_PULL)?;
-    pulls(rows::filtering(Load::sends(servers.broker, 4, 1)), 0.5)?;
+fn fill_filtered(servers: &BenchCluster) -> Result<Option<TcpStream>> {
+    let load = scenarios::filtered(Workload::sends(servers.broker, 4, 4));
+    scenarios::send_messages(&load, TO_PULL)?;
+    pulls(
+        scenarios::filtering(Workload::sends(servers.broker, 4, 1)),
+        0.5,
+    )?;
     Ok(None)
 }
 
-fn pulls(load: Load, seconds: f64) -> Result<u64> {
-    let report = load::run(&Load {
-        kind: Kind::Pull { count: 32 },
+fn pulls(load: Workload, seconds: f64) -> Result<u64> {
+    let report = load::run(&Workload {
+        kind: WorkloadKind::Pull { count: 32 },
         duration: Duration::from_secs_f64(seconds),
         ..load
     })?;
@@ -202,22 +210,27 @@ fn pulls(load: Load, seconds: f64) -> Result<u64> {
     Ok(report.messages)
 }
 
-fn measured_pulls(servers: &Servers) -> Result<u64> {
-    at_least(MEASURED, || pulls(Load::sends(servers.broker, 4, 1), 3.0))
+fn measured_pulls(servers: &BenchCluster) -> Result<u64> {
+    at_least(MEASURED, || {
+        pulls(Workload::sends(servers.broker, 4, 1), 3.0)
+    })
 }
 
-fn measured_filter(servers: &Servers) -> Result<u64> {
+fn measured_filter(servers: &BenchCluster) -> Result<u64> {
     at_least(MEASURED, || {
-        pulls(rows::filtering(Load::sends(servers.broker, 4, 1)), 3.0)
+        pulls(
+            scenarios::filtering(Workload::sends(servers.broker, 4, 1)),
+            3.0,
+        )
     })
 }
 
 /// User instructions of the broker for each message of `measured`.
 fn instructions(
-    bench: &Bench<'_>,
+    bench: &BenchContext<'_>,
     conf: &str,
-    before: Prepare,
-    measured: Run,
+    before: SetupFn,
+    measured: WorkloadFn,
     profile: Option<&Path>,
 ) -> Result<f64> {
     let out = bench.dir.join("callgrind");
@@ -258,7 +271,7 @@ fn instructions(
 }
 
 /// All system calls, and the futex calls, per send. Those of a broker that only starts and stops are subtracted.
-fn traced(bench: &Bench<'_>, connections: usize) -> Result<(f64, f64)> {
+fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
     let (all_idle, futex_idle, _) = calls(bench, connections, |_| Ok(0))?;
     let (all, futex, messages) = calls(bench, connections, |servers| {
         sends(servers, connections, 2.0)
@@ -270,9 +283,9 @@ fn traced(bench: &Bench<'_>, connections: usize) -> Result<(f64, f64)> {
 
 /// All system calls and the futex calls of a broker from its start to its end, and the messages of `load`.
 fn calls(
-    bench: &Bench<'_>,
+    bench: &BenchContext<'_>,
     connections: usize,
-    load: impl Fn(&Servers) -> Result<u64>,
+    load: impl Fn(&BenchCluster) -> Result<u64>,
 ) -> Result<(f64, f64, u64)> {
     let out = bench.dir.join(format!("strace-{connections}"));
     let _ = fs::remove_file(&out);
@@ -297,7 +310,7 @@ fn calls(
 
 /// Waits for the file that a tracer writes when its program has ended.
 fn written<T>(file: &Path, read: impl Fn(&str) -> Option<T>) -> Result<T> {
-    let end = Instant::now() + WRITTEN_WITHIN;
+    let end = Instant::now() + TRACE_OUTPUT_TIMEOUT;
     loop {
         let text = fs::read_to_string(file).unwrap_or_default();
         if let Some(found) = read(&text) {
@@ -312,7 +325,7 @@ fn written<T>(file: &Path, read: impl Fn(&str) -> Option<T>) -> Result<T> {
 pub(super) fn check(args: &CheckArgs) -> Result<()> {
     tools()?;
     let mut left = match &args.counts[..] {
-        [] => Count::value_variants().to_vec(),
+        [] => CostMetric::value_variants().to_vec(),
         some => some.to_vec(),
     };
     for _ in 0..TRIES {
@@ -320,8 +333,12 @@ pub(super) fn check(args: &CheckArgs) -> Result<()> {
             let mut over = Vec::new();
             for count in left {
                 let value = count.measure(bench, args.profiles.as_deref())?;
-                println!("{}: {value:.3} (at most {})", count.what(), count.bar());
-                if value > count.bar() {
+                println!(
+                    "{}: {value:.3} (at most {})",
+                    count.description(),
+                    count.threshold()
+                );
+                if value > count.threshold() {
                     over.push(count);
                 }
             }
@@ -332,6 +349,6 @@ pub(super) fn check(args: &CheckArgs) -> Result<()> {
             return Ok(());
         }
     }
-    let over: Vec<&str> = left.into_iter().map(Count::what).collect();
+    let over: Vec<&str> = left.into_iter().map(CostMetric::description).collect();
     bail!("over the bar: {}", over.join(", "))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::AdminClient;
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use protocol::body::{DLedgerState, DLedgerStatus};
@@ -15,41 +15,41 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use tokio::task::JoinHandle;
 
-use super::compare::{Bench, Line, median};
-use super::rows::{ASYNC, SYNC};
-use super::servers::{Mode, Servers, Side};
+use super::compare::{BenchContext, ResultRow, median};
+use super::scenarios::{ASYNC, SYNC};
+use super::servers::{BenchCluster, BrokerImplementation, DeploymentMode};
 
 const SENDERS: usize = 4;
 const BODY: &[u8] = &[b'x'; 1024];
 /// A send without an answer after this time is tried at another broker.
-const CALL_LIMIT: Duration = Duration::from_secs(3);
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause of a sender that was refused.
 const RETRY_AFTER: Duration = Duration::from_millis(2);
 /// If the group accepts no sends for this long, or is not complete again, the measurement fails.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time with sends before a leader is taken away, and after it.
-const CALM: Duration = Duration::from_millis(500);
+const STEADY_PERIOD: Duration = Duration::from_millis(500);
 
 /// When sends were acknowledged; `.0` is the time at which each began.
 #[derive(Default)]
-struct Seen {
+struct SharedSenderState {
     acknowledged: Mutex<Vec<(Instant, Instant)>>,
     to: AtomicUsize,
     stop: AtomicBool,
 }
 
-struct Senders {
-    seen: Arc<Seen>,
+struct SenderTasks {
+    seen: Arc<SharedSenderState>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Senders {
+impl SenderTasks {
     fn start(brokers: &[SocketAddr]) -> Self {
-        let seen = Arc::<Seen>::default();
+        let seen = Arc::<SharedSenderState>::default();
         let brokers: Vec<String> = brokers.iter().map(ToString::to_string).collect();
         let tasks = (0..SENDERS)
-            .map(|_| tokio::spawn(send_on(brokers.clone(), Arc::clone(&seen))))
+            .map(|_| tokio::spawn(send_loop(brokers.clone(), Arc::clone(&seen))))
             .collect();
         Self { seen, tasks }
     }
@@ -109,12 +109,12 @@ fn message() -> RemotingCommand {
 }
 
 /// Sends one message after the other to any broker that accepts it.
-async fn send_on(brokers: Vec<String>, seen: Arc<Seen>) {
+async fn send_loop(brokers: Vec<String>, seen: Arc<SharedSenderState>) {
     let client = RemotingClient::new(ClientConfig::default());
     while !seen.stop.load(Ordering::Relaxed) {
         let to = seen.to.load(Ordering::Relaxed);
         let begun = Instant::now();
-        let answer = client.invoke(&brokers[to], message(), CALL_LIMIT).await;
+        let answer = client.invoke(&brokers[to], message(), SEND_TIMEOUT).await;
         if answer.is_ok_and(|a| a.code == response_code::SUCCESS) {
             seen.acknowledged.lock().push((begun, Instant::now()));
             continue;
@@ -130,7 +130,7 @@ async fn send_on(brokers: Vec<String>, seen: Arc<Seen>) {
 }
 
 /// Waits until all members follow the leader and have everything. Returns the leader.
-async fn settled(admin: &Admin, brokers: &[SocketAddr]) -> Result<usize> {
+async fn wait_for_stable_leader(admin: &AdminClient, brokers: &[SocketAddr]) -> Result<usize> {
     let level = |s: &DLedgerStatus| {
         s.state == DLedgerState::Leader
             && s.members.len() == brokers.len()
@@ -145,22 +145,22 @@ async fn settled(admin: &Admin, brokers: &[SocketAddr]) -> Result<usize> {
             }
         }
         ensure!(Instant::now() < end, "the group does not come together");
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
+pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let mut lines = Vec::new();
     for (flush, name) in [(ASYNC, "ASYNC_FLUSH"), (SYNC, "SYNC_FLUSH")] {
-        let mut group = bench.start(Side::Ours, Mode::Dledger, flush)?;
-        let (killed, handed) = runtime.block_on(turns(&mut group, bench.args.kills))?;
+        let mut group = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, flush)?;
+        let (killed, handed) = runtime.block_on(measure_downtimes(&mut group, bench.args.kills))?;
         let longest = |of: &[f64]| of.iter().copied().fold(0.0, f64::max);
         let count = bench.args.kills;
         lines.extend([
-            Line::at_most(
+            ResultRow::at_most(
                 format!(
                     "{name}: kill -9 of the leader to the first accepted send, median of {count}"
                 ),
@@ -168,8 +168,8 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
                 "ms",
                 1_500.0,
             ),
-            Line::at_most("the longest of them", longest(&killed), "ms", 3_000.0),
-            Line::at_most(
+            ResultRow::at_most("the longest of them", longest(&killed), "ms", 3_000.0),
+            ResultRow::at_most(
                 format!(
                     "{name}: longest gap in sends during a leadership transfer, longest of {count}"
                 ),
@@ -177,38 +177,38 @@ pub(super) fn measure(bench: &Bench<'_>) -> Result<Vec<Line>> {
                 "ms",
                 200.0,
             ),
-            Line::reported("their median", median(handed.iter().copied()), "ms"),
+            ResultRow::reported("their median", median(handed.iter().copied()), "ms"),
         ]);
     }
     Ok(lines)
 }
 
 /// Milliseconds without accepted sends: after each kill, and during each leadership transfer.
-async fn turns(group: &mut Servers, count: usize) -> Result<(Vec<f64>, Vec<f64>)> {
+async fn measure_downtimes(group: &mut BenchCluster, count: usize) -> Result<(Vec<f64>, Vec<f64>)> {
     let ms = |d: Duration| d.as_secs_f64() * 1_000.0;
     let brokers = group.brokers();
-    let admin = Admin::new(RemotingClient::new(ClientConfig::default()), "");
+    let admin = AdminClient::new(RemotingClient::new(ClientConfig::default()), "");
     let (mut killed, mut handed) = (Vec::new(), Vec::new());
     for n in 1..=count {
-        let leader = settled(&admin, &brokers).await?;
-        let senders = Senders::start(&brokers);
+        let leader = wait_for_stable_leader(&admin, &brokers).await?;
+        let senders = SenderTasks::start(&brokers);
         senders.first_after(Instant::now()).await?;
-        tokio::time::sleep(CALM).await;
+        tokio::time::sleep(STEADY_PERIOD).await;
         let since = Instant::now();
         admin
             .dledger_transfer_leadership(&brokers[leader].to_string(), None)
             .await
             .context("handing over")?;
-        tokio::time::sleep(CALM).await;
+        tokio::time::sleep(STEADY_PERIOD).await;
         senders.first_after(Instant::now()).await?;
         handed.push(ms(senders.longest_gap(since)));
 
-        let leader = settled(&admin, &brokers).await?;
+        let leader = wait_for_stable_leader(&admin, &brokers).await?;
         group.kill_at(leader)?;
         let died = Instant::now();
         killed.push(ms(senders.first_after(died).await?));
         senders.stop().await?;
-        group.again_at(leader)?;
+        group.restart_at(leader)?;
         eprintln!(
             "failover {n}: {:.0} ms after the kill, {:.0} ms during the transfer",
             killed[n - 1],

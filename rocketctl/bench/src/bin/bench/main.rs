@@ -13,7 +13,7 @@ mod cost;
 #[cfg(target_os = "linux")]
 mod failover;
 #[cfg(target_os = "linux")]
-mod rows;
+mod scenarios;
 #[cfg(target_os = "linux")]
 mod servers;
 

@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use bench::load;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The poms with the original's servers. They are part of the program, so that the command also works outside a checkout.
 const POM: &str = include_str!("../../../java/pom.xml");
@@ -41,14 +41,14 @@ const GRPC_PORT: u16 = 40;
 const PROXY_PORT: u16 = 41;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum BrokerImplementation {
     Original,
     /// Ours in another mode, for a comparison with itself.
     Baseline,
     Ours,
 }
 
-impl Side {
+impl BrokerImplementation {
     /// Ports of the first broker and of the name server.
     fn ports(self) -> (u16, u16) {
         match self {
@@ -60,7 +60,7 @@ impl Side {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum DeploymentMode {
     Alone,
     /// One broker with a port for gRPC. The original is version 5.3.3, whose proxy runs in the same process.
     Grpc,
@@ -76,7 +76,7 @@ pub(super) enum Mode {
     Dledger,
 }
 
-impl Mode {
+impl DeploymentMode {
     fn brokers(self) -> usize {
         match self {
             Self::Alone | Self::Grpc | Self::Tls => 1,
@@ -88,11 +88,11 @@ impl Mode {
 }
 
 /// A name server and the brokers of one side.
-pub(super) struct Servers {
+pub(super) struct BenchCluster {
     name_server: Child,
     brokers: Vec<Child>,
     dir: PathBuf,
-    pub(super) side: Side,
+    pub(super) side: BrokerImplementation,
     /// The broker that accepts sends.
     pub(super) broker: SocketAddr,
     at: usize,
@@ -100,7 +100,7 @@ pub(super) struct Servers {
     pub(super) started_in: Duration,
 }
 
-impl Servers {
+impl BenchCluster {
     /// Process id of the broker that accepts sends.
     pub(super) fn broker_pid(&self) -> u32 {
         self.brokers[self.at].id()
@@ -118,16 +118,16 @@ impl Servers {
     }
 
     /// Starts a console for these servers.
-    pub(super) fn console(&self) -> Result<Console> {
+    pub(super) fn console(&self) -> Result<ConsoleProcess> {
         let name_server = self.side.ports().1;
         let port = name_server + CONSOLE_PORT;
-        let mut command = ours("rocketctl")?;
+        let mut command = rocketcluster_command("rocketctl")?;
         command.args(["-n", &format!("127.0.0.1:{name_server}"), "console"]);
         command.args(["--listen", &format!("127.0.0.1:{port}")]);
         let log = self.dir.join("console.log");
         let up = |_: &Path| listens(([127, 0, 0, 1], port).into());
         let process = start_with(&mut command, &log, &up)?;
-        Ok(Console { process, port })
+        Ok(ConsoleProcess { process, port })
     }
 
     /// Requests that all brokers have got, besides those that move messages.
@@ -159,7 +159,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Where the broker serves gRPC in [`Mode::Grpc`].
+    /// Where the broker serves gRPC in [`DeploymentMode::Grpc`].
     pub(super) fn grpc(&self) -> SocketAddr {
         SocketAddr::new(self.broker.ip(), self.broker.port() + GRPC_PORT)
     }
@@ -186,30 +186,30 @@ impl Servers {
     }
 
     /// Restarts our killed broker on the same store. Returns the time to its registration.
-    pub(super) fn again(&mut self) -> Result<Duration> {
-        self.again_at(self.at)
+    pub(super) fn restart(&mut self) -> Result<Duration> {
+        self.restart_at(self.at)
     }
 
     /// The same for this broker.
-    pub(super) fn again_at(&mut self, at: usize) -> Result<Duration> {
+    pub(super) fn restart_at(&mut self, at: usize) -> Result<Duration> {
         let dir = self.dir.join(format!("b{at}"));
         fs::remove_file(dir.join("log"))?;
         let began = Instant::now();
-        let mut broker = ours("mqbroker")?;
+        let mut broker = rocketcluster_command("mqbroker")?;
         broker.arg("-c").arg(dir.join("conf"));
         self.brokers[at] = start_broker(&mut broker, &dir, &|log| registered(log, self.side, at))?;
         Ok(began.elapsed())
     }
 }
 
-impl Drop for Servers {
+impl Drop for BenchCluster {
     fn drop(&mut self) {
         let all = || self.brokers.iter().rev().chain([&self.name_server]);
         for child in all() {
             let _ = signal_to(child, Signal::CONT);
             let _ = signal_to(child, Signal::TERM);
         }
-        let end = Instant::now() + STOP_LIMIT;
+        let end = Instant::now() + STOP_TIMEOUT;
         for child in self.brokers.iter_mut().chain([&mut self.name_server]) {
             reap(child, end);
         }
@@ -246,7 +246,7 @@ fn listens(at: SocketAddr) -> bool {
 }
 
 fn wait_for(child: &mut Child, log: &Path, up: impl Fn() -> bool) -> Result<()> {
-    let end = Instant::now() + START_LIMIT;
+    let end = Instant::now() + START_TIMEOUT;
     while !up() {
         if let Some(status) = child.try_wait()? {
             bail!(
@@ -260,7 +260,7 @@ fn wait_for(child: &mut Child, log: &Path, up: impl Fn() -> bool) -> Result<()> 
         }
         ensure!(
             Instant::now() < end,
-            "the server is not up after {START_LIMIT:?}; its log is {}",
+            "the server is not up after {START_TIMEOUT:?}; its log is {}",
             log.display()
         );
         std::thread::sleep(Duration::from_millis(1));
@@ -279,13 +279,19 @@ fn spawn(command: &mut Command, log: &Path) -> Result<Child> {
         .with_context(|| format!("starting {:?}", command.get_program()))
 }
 
-fn broker_conf(side: Side, mode: Mode, n: usize, home: &Path, extra: &str) -> String {
+fn broker_conf(
+    side: BrokerImplementation,
+    mode: DeploymentMode,
+    n: usize,
+    home: &Path,
+    extra: &str,
+) -> String {
     let (store, tls) = (home.join("store"), home.join(TLS_FILE));
     let (first, name_server) = side.ports();
     let port_of = |n: usize| first + PORT_STEP * n as u16;
     let port = port_of(n);
     let name = match mode {
-        Mode::Masters(_) => format!("bench-{n}"),
+        DeploymentMode::Masters(_) => format!("bench-{n}"),
         _ => "bench".to_owned(),
     };
     let mut conf = format!(
@@ -293,22 +299,22 @@ fn broker_conf(side: Side, mode: Mode, n: usize, home: &Path, extra: &str) -> St
         port + 1,
         store.display()
     );
-    if side != Side::Original {
+    if side != BrokerImplementation::Original {
         conf += &format!("httpPort={}\n", port + HTTP_PORT);
-        if mode == Mode::Grpc {
+        if mode == DeploymentMode::Grpc {
             conf += &format!("grpcServerPort={}\n", port + GRPC_PORT);
         }
     }
     let (id, role) = match (mode, n) {
-        (Mode::Slave { .. }, 1) => (1, "SLAVE"),
-        (Mode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
+        (DeploymentMode::Slave { .. }, 1) => (1, "SLAVE"),
+        (DeploymentMode::Slave { sync: true }, _) => (0, "SYNC_MASTER"),
         _ => (0, "ASYNC_MASTER"),
     };
     conf += &format!("brokerId={id}\nbrokerRole={role}\n");
-    if mode == Mode::Tls && side != Side::Original {
+    if mode == DeploymentMode::Tls && side != BrokerImplementation::Original {
         conf += &format!("tlsConfigFile={}\n", tls.display());
     }
-    if mode == Mode::Dledger {
+    if mode == DeploymentMode::Dledger {
         let peers: Vec<String> = (0..MEMBERS)
             .map(|n| format!("n{n}-127.0.0.1:{}", port_of(n) + GROUP_PORT))
             .collect();
@@ -321,7 +327,7 @@ fn broker_conf(side: Side, mode: Mode, n: usize, home: &Path, extra: &str) -> St
 }
 
 /// The command for one of our programs, from ROCKETCLUSTER_BIN or from the folder of this program.
-fn ours(name: &str) -> Result<Command> {
+fn rocketcluster_command(name: &str) -> Result<Command> {
     let folder = match std::env::var_os("ROCKETCLUSTER_BIN") {
         Some(folder) => PathBuf::from(folder),
         None => std::env::current_exe()?.with_file_name(""),
@@ -336,7 +342,7 @@ fn ours(name: &str) -> Result<Command> {
 }
 
 /// Whether the broker has registered, and not only opened its port: upstream's launcher prints this line, too.
-fn registered(log: &Path, side: Side, n: usize) -> bool {
+fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
     fs::read_to_string(log)
         .unwrap_or_default()
         .contains("boot success")
@@ -346,29 +352,29 @@ fn registered(log: &Path, side: Side, n: usize) -> bool {
 /// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a folder of its own
 /// in `dir`, which is deleted at the end. `wrap` is put before our broker's command line.
 pub(super) fn start(
-    side: Side,
-    mode: Mode,
+    side: BrokerImplementation,
+    mode: DeploymentMode,
     dir: &Path,
     cache: &Path,
     extra: &str,
-) -> Result<Servers> {
+) -> Result<BenchCluster> {
     start_under(&[], side, mode, dir, cache, extra)
 }
 
 pub(super) fn start_under(
     wrap: &[String],
-    side: Side,
-    mode: Mode,
+    side: BrokerImplementation,
+    mode: DeploymentMode,
     dir: &Path,
     cache: &Path,
     extra: &str,
-) -> Result<Servers> {
+) -> Result<BenchCluster> {
     let (first, name_server_port) = side.ports();
     let jars = match side {
-        Side::Original if mode == Mode::Grpc => {
-            original_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
+        BrokerImplementation::Original if mode == DeploymentMode::Grpc => {
+            upstream_jars(&cache.join("original-proxy-5.3.3"), PROXY_POM)?
         }
-        Side::Original => original_jars(&cache.join("original-4.9.7"), POM)?,
+        BrokerImplementation::Original => upstream_jars(&cache.join("original-4.9.7"), POM)?,
         _ => PathBuf::new(),
     };
     let dir_of = |what: &str| -> Result<PathBuf> {
@@ -377,13 +383,13 @@ pub(super) fn start_under(
         Ok(dir)
     };
     let command = |name: &str, heap: &str, class: &str, dir: &Path| match side {
-        Side::Original => java(&jars, dir, heap, None, class),
-        _ => ours(name),
+        BrokerImplementation::Original => java(&jars, dir, heap, None, class),
+        _ => rocketcluster_command(name),
     };
 
     let home = dir_of("namesrv")?;
     let mut conf = format!("listenPort={name_server_port}\n");
-    if side != Side::Original {
+    if side != BrokerImplementation::Original {
         conf += &format!(
             "bindAddress=127.0.0.1\nhttpPort=0\nkvConfigPath={}\n",
             home.join("kv.json").display()
@@ -402,7 +408,7 @@ pub(super) fn start_under(
         listens(([127, 0, 0, 1], name_server_port).into())
     });
     // From here on, an error ends the processes that were started.
-    let mut servers = Servers {
+    let mut servers = BenchCluster {
         name_server,
         brokers: Vec::new(),
         dir: dir.to_owned(),
@@ -418,14 +424,18 @@ pub(super) fn start_under(
         let port = first + PORT_STEP * n as u16;
         let heap = if mode.brokers() == 1 { "2g" } else { "1g" };
         let conf = home.join("conf");
-        if mode == Mode::Tls {
+        if mode == DeploymentMode::Tls {
             write_certificate(&home)?;
         }
         let mut broker = match (side, mode) {
-            (Side::Original, Mode::Grpc) => proxy(&jars, &home, heap, port, name_server_port)?,
+            (BrokerImplementation::Original, DeploymentMode::Grpc) => {
+                proxy(&jars, &home, heap, port, name_server_port)?
+            }
             _ => {
                 let mut broker = match (side, mode) {
-                    (Side::Original, Mode::Tls) => with_openssl(&jars, &home, heap)?,
+                    (BrokerImplementation::Original, DeploymentMode::Tls) => {
+                        with_openssl(&jars, &home, heap)?
+                    }
                     _ => command("mqbroker", heap, BROKER_CLASS, &home)?,
                 };
                 broker.arg("-c").arg(&conf);
@@ -442,18 +452,20 @@ pub(super) fn start_under(
         }
         let began = Instant::now();
         let up = |log: &Path| match (side, mode) {
-            (Side::Original, Mode::Grpc) => {
+            (BrokerImplementation::Original, DeploymentMode::Grpc) => {
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
             // A dledger member alone never registers as master, so only its port is checked.
-            (Side::Original, _) | (_, Mode::Dledger) => listens(([127, 0, 0, 1], port).into()),
+            (BrokerImplementation::Original, _) | (_, DeploymentMode::Dledger) => {
+                listens(([127, 0, 0, 1], port).into())
+            }
             _ => registered(log, side, n),
         };
         servers.brokers.push(start_broker(&mut broker, &home, &up)?);
         servers.started_in = began.elapsed();
     }
-    if matches!(mode, Mode::Slave { .. } | Mode::Dledger) {
+    if matches!(mode, DeploymentMode::Slave { .. } | DeploymentMode::Dledger) {
         servers.find_master(mode)?;
     }
     Ok(servers)
@@ -476,16 +488,20 @@ fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> 
     }
 }
 
-impl Servers {
+impl BenchCluster {
     /// Waits until one of the brokers accepts sends, answers all with success, and has its copies in sync.
-    fn find_master(&mut self, mode: Mode) -> Result<()> {
+    fn find_master(&mut self, mode: DeploymentMode) -> Result<()> {
         let first = self.broker.port();
-        let end = Instant::now() + START_LIMIT;
-        let candidates = if mode == Mode::Dledger { MEMBERS } else { 1 };
+        let end = Instant::now() + START_TIMEOUT;
+        let candidates = if mode == DeploymentMode::Dledger {
+            MEMBERS
+        } else {
+            1
+        };
         loop {
             for n in 0..candidates {
                 self.broker.set_port(first + PORT_STEP * n as u16);
-                if load::takes_sends(self.broker)
+                if load::accepts_sends(self.broker)
                     && (0..self.brokers.len()).all(|n| self.has_records(n, mode))
                 {
                     self.at = n;
@@ -494,7 +510,7 @@ impl Servers {
             }
             ensure!(
                 Instant::now() < end,
-                "the group accepts no sends after {START_LIMIT:?}; its logs are in {}",
+                "the group accepts no sends after {START_TIMEOUT:?}; its logs are in {}",
                 self.dir.display()
             );
             std::thread::sleep(Duration::from_millis(200));
@@ -503,11 +519,11 @@ impl Servers {
 
     /// Whether the log of the `n`th broker contains anything. The files have their full length from the beginning, so
     /// their allocated blocks are checked.
-    fn has_records(&self, n: usize, mode: Mode) -> bool {
+    fn has_records(&self, n: usize, mode: DeploymentMode) -> bool {
         let store = self.dir.join(format!("b{n}")).join("store");
         let log = match mode {
             // The original stores a dledger log in a folder with the name of its member.
-            Mode::Dledger => return true,
+            DeploymentMode::Dledger => return true,
             _ => store.join("commitlog"),
         };
         fs::read_dir(log).is_ok_and(|files| {
@@ -527,7 +543,7 @@ pub(super) fn time_up(dir: &Path) -> Result<Duration> {
         include_str!("../../../../../examples/single-master.yaml"),
     )?;
     let rocketctl = |args: &[&str]| -> Result<()> {
-        let output = ours("rocketctl")?
+        let output = rocketcluster_command("rocketctl")?
             .arg("--data-dir")
             .arg(dir.join("data"))
             .args(args)
@@ -567,12 +583,12 @@ fn http_get(port: u16, path: &str) -> Result<Vec<u8>> {
 }
 
 /// A console that shows the servers.
-pub(super) struct Console {
+pub(super) struct ConsoleProcess {
     process: Child,
     port: u16,
 }
 
-impl Console {
+impl ConsoleProcess {
     pub(super) fn pid(&self) -> u32 {
         self.process.id()
     }
@@ -589,15 +605,15 @@ impl Console {
     }
 }
 
-impl Drop for Console {
+impl Drop for ConsoleProcess {
     fn drop(&mut self) {
         let _ = signal_to(&self.process, Signal::TERM);
-        reap(&mut self.process, Instant::now() + STOP_LIMIT);
+        reap(&mut self.process, Instant::now() + STOP_TIMEOUT);
     }
 }
 
 /// Downloads the original's jars with Maven into `jars`, if they are not there yet.
-fn original_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
+fn upstream_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
     let jars = jars.to_owned();
     if jars.join("done").exists() {
         return Ok(jars);

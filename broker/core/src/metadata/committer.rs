@@ -1,0 +1,330 @@
+//! Decides changes of topics, consumer groups and users before the broker shows them.
+//!
+//! A broker with its own files decides alone ([`LocalFileCommitter`]). The members of a dledger group commit each change to their
+//! log (`dledger::metadata`). The tables of topics, groups and users only use the trait [`MetadataCommitter`].
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use serde::{Deserialize, Serialize};
+use store::PutError;
+
+use crate::access::users::User;
+use crate::config_file::ConfigFileWriter;
+use crate::topic::validate_name;
+
+/// Version of the encoding of [`MetadataChanges`], in its first byte.
+const VERSION: u8 = 1;
+
+/// A consumer group: its settings, and for each topic what a 5.x tool has forbidden (353).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SubscriptionGroupRow {
+    /// The settings.
+    pub config: SubscriptionGroupConfig,
+    /// Forbidden operations as bits, by topic.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub forbidden: BTreeMap<String, i32>,
+}
+
+/// A deleted group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedGroup {
+    /// Its name.
+    pub name: String,
+    /// Whether its consumer offsets are deleted, too.
+    pub offsets: bool,
+}
+
+/// The content of one log entry: complete rows that were created or changed, and names of deleted ones.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MetadataChanges {
+    /// Created or changed topics.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub topics: Vec<TopicConfig>,
+    /// Deleted topics.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_topics: Vec<String>,
+    /// Created or changed groups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<SubscriptionGroupRow>,
+    /// Deleted groups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_groups: Vec<DeletedGroup>,
+    /// Created or changed users.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<User>,
+    /// Deleted users.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_users: Vec<String>,
+    /// From this entry on the log contains every row. Rows that a member has only from older files are then dropped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub whole: bool,
+}
+
+/// Size of a row in JSON.
+pub fn json_size(row: &impl Serialize) -> u64 {
+    serde_json::to_vec(row).map_or(0, |text| text.len() as u64)
+}
+
+impl MetadataChanges {
+    /// Changes that create or replace these topics.
+    pub fn of_topics(topics: impl IntoIterator<Item = TopicConfig>) -> Self {
+        Self {
+            topics: topics.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Changes that create or replace these groups.
+    pub fn of_groups(groups: impl IntoIterator<Item = SubscriptionGroupRow>) -> Self {
+        Self {
+            groups: groups.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Changes that create or replace these users.
+    pub fn of_users(users: impl IntoIterator<Item = User>) -> Self {
+        Self {
+            users: users.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether there are no changes.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Whether topics are created, changed or deleted.
+    pub fn touches_topics(&self) -> bool {
+        !self.topics.is_empty() || !self.deleted_topics.is_empty()
+    }
+
+    /// Whether groups are created, changed or deleted.
+    pub fn touches_groups(&self) -> bool {
+        !self.groups.is_empty() || !self.deleted_groups.is_empty()
+    }
+
+    /// Whether users are created, changed or deleted.
+    pub fn touches_users(&self) -> bool {
+        !self.users.is_empty() || !self.deleted_users.is_empty()
+    }
+
+    /// Encodes the changes: a byte with the version, then JSON.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = vec![VERSION];
+        if let Err(error) = serde_json::to_writer(&mut out, self) {
+            // Text and numbers can always be written as JSON.
+            debug_assert!(false, "{error}");
+        }
+        out
+    }
+
+    /// Decodes changes; `None` if this version did not write them. Topics whose names are not valid for folders are
+    /// left out.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&VERSION, text) = bytes.split_first()? else {
+            return None;
+        };
+        let mut changes: Self = serde_json::from_slice(text).ok()?;
+        changes
+            .topics
+            .retain(|topic| validate_name(&topic.topic_name).is_ok());
+        Some(changes)
+    }
+
+    /// Splits the changes into parts of about `limit` bytes, with at least one row each.
+    pub fn split_by_size(self, limit: u64) -> Vec<Self> {
+        let mut pieces = vec![Self::default()];
+        let mut used = 0;
+        let mut place = |bytes: u64| {
+            if used > 0 && used + bytes > limit {
+                pieces.push(Self::default());
+                used = 0;
+            }
+            used += bytes;
+            pieces.len() - 1
+        };
+        let topics: Vec<usize> = self.topics.iter().map(|t| place(json_size(t))).collect();
+        let gone: Vec<usize> = self
+            .deleted_topics
+            .iter()
+            .map(|t| place(json_size(t)))
+            .collect();
+        let groups: Vec<usize> = self.groups.iter().map(|g| place(json_size(g))).collect();
+        let left: Vec<usize> = self
+            .deleted_groups
+            .iter()
+            .map(|g| place(json_size(g)))
+            .collect();
+        let users: Vec<usize> = self.users.iter().map(|u| place(json_size(u))).collect();
+        let without: Vec<usize> = self
+            .deleted_users
+            .iter()
+            .map(|u| place(json_size(u)))
+            .collect();
+        for (at, topic) in topics.into_iter().zip(self.topics) {
+            pieces[at].topics.push(topic);
+        }
+        for (at, topic) in gone.into_iter().zip(self.deleted_topics) {
+            pieces[at].deleted_topics.push(topic);
+        }
+        for (at, group) in groups.into_iter().zip(self.groups) {
+            pieces[at].groups.push(group);
+        }
+        for (at, group) in left.into_iter().zip(self.deleted_groups) {
+            pieces[at].deleted_groups.push(group);
+        }
+        for (at, user) in users.into_iter().zip(self.users) {
+            pieces[at].users.push(user);
+        }
+        for (at, user) in without.into_iter().zip(self.deleted_users) {
+            pieces[at].deleted_users.push(user);
+        }
+        if let Some(last) = pieces.last_mut() {
+            last.whole = self.whole;
+        }
+        pieces
+    }
+}
+
+/// A point in time for [`MetadataCommitter::wait_committed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MetadataVersion {
+    /// Incremented each time the outcome of changes becomes unknown.
+    pub era: u64,
+}
+
+/// The outcome of a change is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the group changes its leader, or too few of its members answer: it is not known whether this change is made"
+)]
+pub struct CommitUnknown;
+
+/// Why a change was not made, or why that is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MetadataCommitError {
+    /// The log did not accept the change, so nothing was changed.
+    #[error(transparent)]
+    NotTaken(#[from] PutError),
+    /// It is unknown whether the change will be made.
+    #[error(transparent)]
+    InDoubt(#[from] CommitUnknown),
+}
+
+/// The future that [`MetadataCommitter::wait_committed`] returns.
+pub type CommitFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CommitUnknown>> + Send + 'a>>;
+
+/// Decides changes of topics, groups and users, and makes them durable.
+pub trait MetadataCommitter: Send + Sync {
+    /// Whether several brokers share the tables through a log. Then every member applies committed changes itself and
+    /// deletes the data of deleted topics, and the implementation of this trait writes the files.
+    fn is_shared(&self) -> bool;
+
+    /// Whether the files of the tables must be ignored at the start.
+    fn starts_empty(&self) -> bool;
+
+    /// Accepts changes. The caller holds the lock of its table, and shows the changes before it releases the lock.
+    fn propose(&self, changes: MetadataChanges) -> Result<(), MetadataCommitError>;
+
+    /// The current point in time, for [`MetadataCommitter::wait_committed`].
+    fn current_version(&self) -> MetadataVersion;
+
+    /// Whether all changes so far are durable, and no outcome has become unknown since then.
+    fn is_committed(&self, since: MetadataVersion) -> bool;
+
+    /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown since then.
+    fn wait_committed(&self, since: MetadataVersion) -> CommitFuture<'_>;
+}
+
+/// For a broker that decides alone: a change is durable when its file is written.
+pub struct LocalFileCommitter(Arc<ConfigFileWriter>);
+
+impl LocalFileCommitter {
+    /// `saver` is the thread that writes the files.
+    pub fn new(saver: Arc<ConfigFileWriter>) -> Self {
+        Self(saver)
+    }
+}
+
+impl MetadataCommitter for LocalFileCommitter {
+    fn is_shared(&self) -> bool {
+        false
+    }
+
+    fn starts_empty(&self) -> bool {
+        false
+    }
+
+    fn propose(&self, _changes: MetadataChanges) -> Result<(), MetadataCommitError> {
+        Ok(())
+    }
+
+    fn current_version(&self) -> MetadataVersion {
+        MetadataVersion { era: 0 }
+    }
+
+    fn is_committed(&self, _since: MetadataVersion) -> bool {
+        self.0.is_idle()
+    }
+
+    /// If a file cannot be written, the answer is delayed only for a short time. The saver logs the error and tries
+    /// again.
+    fn wait_committed(&self, _since: MetadataVersion) -> CommitFuture<'_> {
+        Box::pin(async {
+            if !self.0.is_idle() {
+                let saver = Arc::clone(&self.0);
+                let _ = tokio::task::spawn_blocking(move || saver.flush()).await;
+            }
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topic(name: &str, queues: i32) -> TopicConfig {
+        TopicConfig::new(name, queues, 6)
+    }
+
+    #[test]
+    fn changes_are_read_back_and_those_of_another_version_are_not() {
+        let changes = MetadataChanges {
+            topics: vec![topic("T", 4)],
+            deleted_topics: vec!["U".to_owned()],
+            groups: vec![SubscriptionGroupRow {
+                config: SubscriptionGroupConfig::new("g"),
+                forbidden: BTreeMap::from([("T".to_owned(), 4)]),
+            }],
+            deleted_groups: vec![DeletedGroup {
+                name: "h".to_owned(),
+                offsets: true,
+            }],
+            users: vec![User::administrator("root", "secret")],
+            deleted_users: vec!["former".to_owned()],
+            whole: true,
+        };
+        let mut bytes = changes.encode();
+        assert_eq!(MetadataChanges::decode(&bytes), Some(changes));
+        assert_eq!(MetadataChanges::decode(&bytes[..bytes.len() - 1]), None);
+        bytes[0] += 1;
+        assert_eq!(MetadataChanges::decode(&bytes), None);
+        assert_eq!(MetadataChanges::decode(&[]), None);
+        let outside = MetadataChanges::of_topics([topic("../T", 4), topic("T", 4)]);
+        assert_eq!(
+            MetadataChanges::decode(&outside.encode()),
+            Some(MetadataChanges::of_topics([topic("T", 4)]))
+        );
+        assert_eq!(
+            MetadataChanges::default().encode(),
+            [&[VERSION], &b"{}"[..]].concat()
+        );
+    }
+}

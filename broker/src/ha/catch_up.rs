@@ -1,0 +1,386 @@
+//! A master that starts asks its slaves what they have before it serves. It copies back the end of the log that it lost
+//! in a power cut, and the progress of consumers and of waiting messages on a slave meanwhile. Until then it is not master and not
+//! registered.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use admin::AdminClient;
+use futures::future::join_all;
+use store::{LastShutdown, MessageStore};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::divergence::{self, LogComparison, RemoteLog, blocking};
+use super::peer::{self, HaPeerInfo};
+use super::protocol::HaStreamStart;
+use super::{HaContext, InSyncPolicy, slave};
+use crate::config::BrokerConfig;
+use crate::role::{ReplicaRole, RoleState};
+
+/// Content of the file `unsettled` if the volume was empty.
+const VOLUME_LOST: &[u8] = b"volume lost";
+/// Pause between two rounds of requests.
+const PAUSE: Duration = Duration::from_millis(300);
+/// Limit of the wait for slaves if the master has lost nothing, or is not a synchronous one.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two checks whether a slave has connected.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
+/// Limit for the question to a name server for the members of the group.
+const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all messages that it
+/// acknowledged, but not the offsets that consumers committed to its slaves since then. And somebody may have restored
+/// an older copy of the volume.
+pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
+    role.role == ReplicaRole::Master
+        && !config.enable_dleger_commit_log
+        && !config.namesrv_addr.is_empty()
+}
+
+/// Whether acknowledged messages may be missing here. An empty store may be a lost volume.
+fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
+    store.last_shutdown() == LastShutdown::PowerLost
+        || is_empty(store)
+        || marker_path(config).exists()
+}
+
+/// A file in the store's folder that exists from the first suspicion of lost messages until the master serves. If the
+/// broker is stopped in between, its log looks complete at the next start.
+fn marker_path(config: &BrokerConfig) -> PathBuf {
+    Path::new(&config.store_path_root_dir).join("unsettled")
+}
+
+/// Whether the volume was empty when the file was written. Then the tables were lost, too, even if a part of the log
+/// was copied back since.
+fn is_volume_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
+    is_empty(store) || fs::read(marker_path(config)).is_ok_and(|text| text == VOLUME_LOST)
+}
+
+/// Writes the file if messages may be missing. This comes before anything that could hide the loss.
+pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
+    if !may_have_lost(config, store) {
+        return;
+    }
+    let path = marker_path(config);
+    let lost_all = is_volume_lost(config, store);
+    let noted = || -> io::Result<()> {
+        let mut file = File::create(&path)?;
+        file.write_all(if lost_all { VOLUME_LOST } else { b"" })?;
+        file.sync_all()?;
+        path.parent()
+            .map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    };
+    if let Err(error) = noted() {
+        tracing::warn!(path = %path.display(), %error, "a restart will not know that the end of the log may be missing");
+    }
+}
+
+fn is_empty(store: &MessageStore) -> bool {
+    store.written() == store.min_phy_offset()
+}
+
+/// Result of one round of requests.
+#[derive(Debug, Default)]
+struct SlavePollResult {
+    /// A name server answered which slaves there are.
+    told: bool,
+    /// Number of registered slaves.
+    slaves: usize,
+    /// Number of slaves that answered.
+    answered: usize,
+    /// Main addresses of the slaves that are our own brokers.
+    native: Vec<String>,
+    /// Main addresses of the stock slaves.
+    stock: Vec<String>,
+    /// Our own slave with the longest log: its main address and its answer.
+    furthest: Option<(String, HaPeerInfo)>,
+}
+
+/// Whether the master may serve after this round. `lost`: acknowledged messages may be missing; `empty`: the store is
+/// empty.
+fn may_serve(round: &SlavePollResult, lost: bool, empty: bool, sync: bool) -> bool {
+    if round.answered > 0 {
+        return true;
+    }
+    match (round.told, round.slaves) {
+        // No slave is registered: either the group is new, or its slaves lost power, too, and are not up yet.
+        (true, 0) => empty || !(sync && lost),
+        // A slave that does not answer may have messages that are missing here.
+        (true, _) => !lost,
+        (false, _) => false,
+    }
+}
+
+/// Asks the slaves until this broker may serve, then makes it master.
+pub(super) async fn run(node: &HaContext) {
+    let broker = &node.broker;
+    let config = &broker.node.settings.raw;
+    let role = RoleState::configured(config);
+    if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
+        return;
+    }
+    let (lost, empty) = (
+        may_have_lost(config, &broker.store),
+        is_empty(&broker.store),
+    );
+    let volume_lost = is_volume_lost(config, &broker.store);
+    // Whether the tables of a slave were copied back.
+    let mut tables = false;
+    let patience = match role.sync && lost {
+        true => {
+            Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
+        }
+        false => SHORT_TIMEOUT,
+    };
+    let mut begun = Instant::now();
+    let mut said = false;
+    let SlavePollResult { native, stock, .. } = loop {
+        let round = poll_slaves(node).await;
+        let mut problem = match (round.told, round.slaves) {
+            (false, _) => "no name server answered which slaves there are".to_owned(),
+            (true, 0) => "no slave is registered".to_owned(),
+            (true, n) => format!("{} of {n} slaves answer", round.answered),
+        };
+        let mut settled = may_serve(&round, lost, empty, role.sync);
+        // A slave that does not answer yet may have more messages than the others.
+        if role.sync && lost && round.answered < round.slaves && begun.elapsed() < patience {
+            settled = false;
+        }
+        if let Some((address, info)) = &round.furthest
+            && info.confirmed > broker.store.written()
+        {
+            let had = broker.store.written();
+            match recover_log_tail(node, address, info).await {
+                // Another slave may have even more.
+                Ok(bytes) if bytes > 0 => continue,
+                Ok(_) => {}
+                Err(reason) => {
+                    settled = false;
+                    // A part was copied. If the master served now, the slave would cut off the rest of its log.
+                    if broker.store.written() > had {
+                        begun = Instant::now();
+                    }
+                    problem = format!("{address} is ahead, but: {reason}");
+                }
+            }
+        }
+        // Without the tables the master must not serve, because its slaves would copy its empty ones.
+        if settled
+            && lost
+            && !tables
+            && let Some((address, _)) = &round.furthest
+        {
+            match crate::slave::recover_metadata(broker, &node.client, address, volume_lost).await {
+                Ok(()) => tables = true,
+                Err(reason) => {
+                    settled = false;
+                    problem = format!("the tables of {address} cannot be copied: {reason}");
+                }
+            }
+        }
+        let patient = begun.elapsed() < patience;
+        if settled || (!patient && (!role.sync || !lost || config.master_catch_up_go_on)) {
+            if !settled {
+                tracing::warn!(problem, "serving as master without an answer from a slave");
+            }
+            break round;
+        }
+        let mut reason = format!("waiting for a slave before serving as master: {problem}");
+        if !patient {
+            reason += "; the last messages that this synchronous master acknowledged may be on its slaves only: \
+                it does not register until a slave answers, or until you set masterCatchUpGoOn=true";
+            if !std::mem::replace(&mut said, true) {
+                tracing::error!("{reason}");
+            }
+        }
+        broker.node.set_catch_up_reason(Some(reason));
+        sleep(PAUSE).await;
+    };
+    join_all(
+        native
+            .iter()
+            .map(|slave| peer::end_acting(&node.client, broker, slave)),
+    )
+    .await;
+    let slaves = [native.as_slice(), &stock].concat();
+    crate::slave::recover_offsets(broker, &node.client, &slaves).await;
+    if role.sync && !native.is_empty() {
+        // These slaves are up and know this address. When one of them follows, no send is answered SLAVE_NOT_AVAILABLE.
+        broker.node.allow_slaves();
+        let following = "waiting for a slave to connect";
+        broker.node.set_catch_up_reason(Some(following.to_owned()));
+        for slave in &native {
+            peer::request_follow(&node.client, broker, slave).await;
+        }
+        let max_gap = InSyncPolicy::new(&broker.node.config()).max_gap;
+        let begun = Instant::now();
+        while begun.elapsed() < SHORT_TIMEOUT
+            && !broker.replicas.available(broker.store.written(), max_gap)
+        {
+            sleep(FOLLOW_PAUSE).await;
+        }
+    }
+    broker.node.set_catch_up_reason(None);
+    let _ = fs::remove_file(marker_path(config));
+    tracing::info!(end = broker.store.written(), "serving as master");
+    broker.correct_offsets();
+    broker.node.role.set(role);
+}
+
+/// One round: asks the name servers for the slaves, and the slaves for the ends of their logs.
+async fn poll_slaves(node: &HaContext) -> SlavePollResult {
+    let config = &node.broker.node.settings.raw;
+    let admin = AdminClient::new(node.client.clone(), config.namesrv_addr.clone())
+        .with_timeout(NAMESRV_TIMEOUT);
+    let mut round = SlavePollResult::default();
+    let Ok(name_servers) = admin.name_server_addresses().await else {
+        return round;
+    };
+    let mut slaves = BTreeSet::new();
+    for name_server in name_servers {
+        let Ok(cluster) = admin.cluster_info_of(&name_server.to_string()).await else {
+            continue;
+        };
+        round.told = true;
+        if let Some(group) = cluster.broker_addr_table.get(&config.broker_name) {
+            let others = group.broker_addrs.iter().filter(|(id, _)| **id > 0);
+            slaves.extend(others.map(|(_, address)| address.clone()));
+        }
+    }
+    slaves.remove(node.broker.node.address());
+    round.slaves = slaves.len();
+    // All slaves are asked at the same time, so that an unreachable one costs only one timeout.
+    let mut asked = JoinSet::new();
+    for address in slaves {
+        // Name servers return addresses for clients, which may be unreachable from here.
+        let for_brokers = node.broker.replicas.address_for_brokers(&address);
+        let address = for_brokers.unwrap_or(address);
+        let client = node.client.clone();
+        asked.spawn(async move {
+            let answer = peer::fetch_peer_info(&client, &address).await;
+            (address, answer)
+        });
+    }
+    while let Some(answered) = asked.join_next().await {
+        let Ok((address, answer)) = answered else {
+            continue;
+        };
+        match answer {
+            // A stock slave cannot return messages. It is enough that it answers.
+            Ok(None) => {
+                round.answered += 1;
+                round.stock.push(address);
+            }
+            Ok(Some(info)) => {
+                round.answered += 1;
+                round.native.push(address.clone());
+                let ahead = round
+                    .furthest
+                    .as_ref()
+                    .is_none_or(|(_, other)| info.confirmed > other.confirmed);
+                if ahead {
+                    round.furthest = Some((address, info));
+                }
+            }
+            Err(reason) => tracing::warn!(address, reason, "a slave does not answer"),
+        }
+    }
+    round
+}
+
+/// Copies what a slave has beyond the end of this log. Returns the number of bytes.
+async fn recover_log_tail(
+    node: &HaContext,
+    address: &str,
+    info: &HaPeerInfo,
+) -> Result<u64, String> {
+    let store = &node.broker.store;
+    if info.segment_size != store.segment_size() {
+        return Err(format!(
+            "its log files have {} bytes, and ours have {}",
+            info.segment_size,
+            store.segment_size()
+        ));
+    }
+    if is_empty(store) {
+        slave::begin_at(store, info.min).await?;
+    } else {
+        let other = RemoteLog {
+            client: &node.client,
+            address,
+        };
+        let compared = divergence::compare(store, &other, info).await?;
+        if compared != LogComparison::Same {
+            // The master's log is the valid one. The slave will cut off its own from where they differ.
+            tracing::warn!(
+                address,
+                ?compared,
+                "the log of a slave differs from its master's log"
+            );
+            return Ok(0);
+        }
+    }
+    let from = store.written();
+    tracing::warn!(
+        address,
+        from,
+        to = info.confirmed,
+        "copying missing messages back from a slave"
+    );
+    let mut stream = slave::connect(node, &info.ha_address, true).await?;
+    let copied = slave::copy(
+        node,
+        &mut stream,
+        HaStreamStart::Exactly(from),
+        Some(info.confirmed),
+    )
+    .await;
+    // Only complete messages are kept.
+    let whole = store.confirm_offset();
+    if whole < store.written() {
+        let cutting = std::sync::Arc::clone(store);
+        blocking(move || cutting.truncate_to(whole))
+            .await?
+            .map_err(|error| error.to_string())?;
+    }
+    let bytes = store.written().saturating_sub(from);
+    match copied {
+        Ok(()) if store.written() >= info.confirmed => Ok(bytes),
+        Ok(()) => Err("it closed the connection".to_owned()),
+        Err(reason) => Err(reason),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_may_serve_after_a_round() {
+        let round = |told, slaves, answered| SlavePollResult {
+            told,
+            slaves,
+            answered,
+            ..SlavePollResult::default()
+        };
+        for (round, lost, empty, sync, settled) in [
+            (round(true, 0, 0), false, false, true, true),
+            (round(true, 0, 0), true, false, true, false),
+            (round(true, 0, 0), true, true, true, true),
+            (round(true, 0, 0), true, false, false, true),
+            (round(true, 1, 0), false, false, true, true),
+            (round(true, 1, 0), true, false, true, false),
+            (round(true, 1, 0), true, true, true, false),
+            (round(true, 1, 0), true, false, false, false),
+            (round(true, 2, 1), true, false, true, true),
+            (round(false, 0, 0), false, false, true, false),
+        ] {
+            let found = may_serve(&round, lost, empty, sync);
+            assert_eq!(found, settled, "{round:?} {lost} {empty} {sync}");
+        }
+    }
+}

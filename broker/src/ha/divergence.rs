@@ -1,0 +1,176 @@
+//! Finds the position at which the logs of two brokers of a group begin to differ.
+//!
+//! Each message in the log contains its own position, its time and its producer's key. So if two logs are equal in the
+//! last bytes before a position, they are equal in everything before it. This allows a binary search for the end of the
+//! last common message: first over the beginnings of the files, then over the messages of one file.
+
+use std::sync::Arc;
+
+use remoting::RemotingClient;
+use store::MessageStore;
+
+use super::peer::{self, HaPeerInfo, MAX_RANGE_BYTES};
+
+/// Bytes that are compared: at the end of the part that both logs have, and at the beginning of each file.
+const WINDOW: u64 = 64 << 10;
+const HEAD: u64 = 4 << 10;
+
+/// Result of comparing this broker's log with another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LogComparison {
+    /// The logs are equal as far as both go.
+    Same,
+    /// The logs are equal up to this position, the end of a message, and differ after it.
+    Until(u64),
+    /// The logs have nothing in common, or one of them has already deleted the common part.
+    Nothing,
+}
+
+/// The other broker, which is asked for checksums of its log.
+pub(super) struct RemoteLog<'a> {
+    pub(super) client: &'a RemotingClient,
+    pub(super) address: &'a str,
+}
+
+/// Compares this broker's log with the log that `info` describes.
+pub(super) async fn compare(
+    store: &Arc<MessageStore>,
+    other: &RemoteLog<'_>,
+    info: &HaPeerInfo,
+) -> Result<LogComparison, String> {
+    let low = store.min_phy_offset().max(info.min);
+    let high = store.written().min(info.written);
+    if high <= low {
+        return Ok(LogComparison::Nothing);
+    }
+    // The end of a file may be filled with zeros, which are equal in any two logs. So the compared range must contain
+    // part of a message.
+    let size = store.segment_size();
+    let mut window = WINDOW;
+    loop {
+        let from = high.saturating_sub(window).max(low);
+        if !is_zero(store, from, high).await? {
+            if same(store, other, (from, high)).await? {
+                return Ok(LogComparison::Same);
+            }
+            break;
+        }
+        if from == low || window >= MAX_RANGE_BYTES {
+            break;
+        }
+        window *= 2;
+    }
+    // The last file whose first bytes are equal.
+    let heads: Vec<(u64, u64)> = (low / size..high.div_ceil(size))
+        .map(|n| (n * size, (n * size + HEAD).min(high)))
+        .collect();
+    let (from, to) = match last_same(store, other, &heads).await? {
+        Some(file) => (heads[file].0, (heads[file].0 + size).min(high)),
+        // The first file differs in its first bytes, but a few messages before the difference may be equal.
+        None => heads[0],
+    };
+    let reader = Arc::clone(store);
+    let places = blocking(move || reader.record_ranges(from, to))
+        .await?
+        .map_err(|error| error.to_string())?;
+    // The first bytes of a message contain the checksum of its body.
+    let beginnings: Vec<(u64, u64)> = places
+        .iter()
+        .map(|&(begin, end)| (begin, end.min(begin + WINDOW)))
+        .collect();
+    let until = match last_same(store, other, &beginnings).await? {
+        // A blank record fills the rest of its file.
+        Some(last) => match places.get(last + 1) {
+            Some((next, _)) => *next,
+            None if places[last].1 - places[last].0 == BLANK => to,
+            None => places[last].1,
+        },
+        None => from,
+    };
+    Ok(match until {
+        until if until >= high => LogComparison::Same,
+        until if until > low => LogComparison::Until(until),
+        _ => LogComparison::Nothing,
+    })
+}
+
+/// Bytes of the header of a blank record.
+const BLANK: u64 = 8;
+
+/// The beginning of the first file that is missing here and that the other broker has. The log must be copied again
+/// from there.
+pub(super) async fn missing_here(
+    store: &Arc<MessageStore>,
+    other: &RemoteLog<'_>,
+    info: &HaPeerInfo,
+) -> Result<Option<u64>, String> {
+    let Some(from) = store.first_missing() else {
+        return Ok(None);
+    };
+    let to = (from + HEAD).min(info.written);
+    if from < info.min || to <= from || same(store, other, (from, to)).await? {
+        return Ok(None);
+    }
+    Ok(Some(from))
+}
+
+/// The last of these ranges that is equal in both logs. If a range is equal, all ranges before it are equal, too.
+async fn last_same(
+    store: &Arc<MessageStore>,
+    other: &RemoteLog<'_>,
+    ranges: &[(u64, u64)],
+) -> Result<Option<usize>, String> {
+    let (mut low, mut high) = (0, ranges.len());
+    while low < high {
+        let middle = (low + high) / 2;
+        if same(store, other, ranges[middle]).await? {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    Ok(low.checked_sub(1))
+}
+
+async fn same(
+    store: &Arc<MessageStore>,
+    other: &RemoteLog<'_>,
+    (from, to): (u64, u64),
+) -> Result<bool, String> {
+    let theirs = peer::fetch_checksums(other.client, other.address, vec![(from, to)]).await?;
+    let reader = Arc::clone(store);
+    let ours = blocking(move || peer::checksum(&reader, from, to)).await?;
+    match (ours, &theirs[..]) {
+        (Some(ours), [Some(theirs)]) => Ok(ours == *theirs),
+        // Retention may have deleted a file meanwhile, which says nothing about its content.
+        _ => Err("one of the logs changed while they were compared".to_owned()),
+    }
+}
+
+async fn is_zero(store: &Arc<MessageStore>, from: u64, to: u64) -> Result<bool, String> {
+    let store = Arc::clone(store);
+    blocking(move || {
+        let (mut at, mut bytes) = (from, Vec::new());
+        while at < to {
+            bytes.clear();
+            match store.read_range(at, (to - at) as usize, &mut bytes) {
+                Ok(n) if n > 0 => at += n as u64,
+                _ => return false,
+            }
+            if bytes.iter().any(|b| *b != 0) {
+                return false;
+            }
+        }
+        true
+    })
+    .await
+}
+
+/// Runs work that reads the log on a thread that may block.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())
+}

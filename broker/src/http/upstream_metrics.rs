@@ -1,0 +1,348 @@
+//! Metrics with the names and labels of RocketMQ 5.x (upstream `BrokerMetricsManager`, `DefaultStoreMetricsManager`), as
+//! its Prometheus exporter prints them: with the unit at the end of the name.
+//!
+//! They are made of counters that the broker has anyway, so a send does no more work for them. docs/monitoring.md lists
+//! what differs.
+
+use std::collections::BTreeMap;
+
+use protocol::body::ConsumeType;
+use protocol::version_name;
+use remoting::metrics::{MetricLabels, MetricsPage};
+
+use super::lag::{self, ConsumerLag};
+use crate::BrokerState;
+use crate::client::ClientChannelInfo;
+use crate::schedule::queue_of_level;
+use crate::stats::{GROUP_GET_NUMS, GROUP_GET_SIZE, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE};
+use crate::subscription::is_system_group;
+use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, SCHEDULE_TOPIC};
+
+pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
+    let mut limit = CardinalityLimit::new(broker);
+    broker_itself(page, broker);
+    traffic(page, broker, &mut limit);
+    connections(page, broker, &mut limit);
+    storage(page, broker);
+    // Each slave has the same groups, so sums over all brokers would count them twice.
+    if broker.node.is_master() || broker.acting.is_acting() {
+        consumers(page, broker, &mut limit);
+        delayed(page, broker, &mut limit);
+    }
+    page.gauges(
+        "rocketmq_broker_series_left_out",
+        "series that are missing here because of metricsOtelCardinalityLimit",
+        limit.left_out,
+    );
+}
+
+/// Keeps the answer small on a broker with very many topics or groups.
+struct CardinalityLimit {
+    most: usize,
+    left_out: Vec<(MetricLabels, usize)>,
+}
+
+impl CardinalityLimit {
+    fn new(broker: &BrokerState) -> Self {
+        let most = broker.node.config().metrics_otel_cardinality_limit;
+        Self {
+            most: usize::try_from(most).unwrap_or(usize::MAX),
+            left_out: Vec::new(),
+        }
+    }
+
+    /// Keeps the first rows, so that these are the same ones each time.
+    fn cut<T>(&mut self, kind: &str, mut rows: Vec<T>) -> Vec<T> {
+        let left_out = rows.len().saturating_sub(self.most);
+        self.left_out
+            .push((vec![("kind", kind.to_owned())], left_out));
+        rows.truncate(self.most);
+        rows
+    }
+}
+
+fn broker_itself(page: &mut MetricsPage, broker: &BrokerState) {
+    let waiting = [
+        ("send", broker.acks.waiting()),
+        ("pull", broker.pools.cold_reads.tasks()),
+        ("admin", broker.pools.blocking.tasks()),
+    ];
+    page.gauges(
+        "rocketmq_processor_watermark",
+        "requests that are waiting: sends for the log, pulls for the disk, administrative requests for a thread",
+        waiting
+            .map(|(name, tasks)| (vec![("processor", name.to_owned())], tasks))
+            .into(),
+    );
+    page.gauge(
+        "rocketmq_broker_permission",
+        "permission of the whole broker: 2 write + 4 read",
+        broker.node.config().broker_permission,
+    );
+    page.gauge(
+        "rocketmq_topic_number",
+        "topics, with system topics",
+        broker.metadata.topics.table().len(),
+    );
+    page.gauge(
+        "rocketmq_consumer_group_number",
+        "consumer groups",
+        broker.metadata.groups.names().len(),
+    );
+}
+
+fn is_system(broker: &BrokerState, topic: &str, group: &str) -> String {
+    (broker.metadata.topics.is_system_topic(topic) || is_system_group(group)).to_string()
+}
+
+fn traffic(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+    let stats = &broker.node.stats;
+    let labels = |topic: &str| {
+        let known = broker.metadata.topics.get(topic);
+        let declared = known.and_then(|t| t.config.attributes.get("message.type").cloned());
+        let kind = declared.map_or_else(|| "normal".to_owned(), |kind| kind.to_lowercase());
+        vec![
+            ("topic", topic.to_owned()),
+            ("message_type", kind),
+            ("is_system", is_system(broker, topic, "")),
+        ]
+    };
+    let rows = limit.cut("topics", stats.sums(TOPIC_PUT_NUMS));
+    let bytes = rows
+        .iter()
+        .map(|(topic, _)| (labels(topic), stats.sum(TOPIC_PUT_SIZE, topic)))
+        .collect();
+    let messages = rows.iter().map(|(topic, n)| (labels(topic), *n)).collect();
+    page.counters(
+        "rocketmq_messages_in",
+        "messages stored; message_type is the type that the topic declares",
+        messages,
+    );
+    page.counters("rocketmq_throughput_in", "bytes of messages stored", bytes);
+
+    let labels = |key: &str| {
+        let (topic, group) = key.split_once('@').unwrap_or((key, ""));
+        let is_retry = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
+            .iter()
+            .any(|prefix| topic.starts_with(prefix));
+        vec![
+            ("topic", topic.to_owned()),
+            ("consumer_group", group.to_owned()),
+            ("is_retry", is_retry.to_string()),
+            ("is_system", is_system(broker, topic, group)),
+        ]
+    };
+    let rows = limit.cut("groups of topics", stats.sums(GROUP_GET_NUMS));
+    let bytes = rows
+        .iter()
+        .map(|(key, _)| (labels(key), stats.sum(GROUP_GET_SIZE, key)))
+        .collect();
+    let messages = rows.iter().map(|(key, n)| (labels(key), *n)).collect();
+    page.counters(
+        "rocketmq_messages_out",
+        "messages given to consumers",
+        messages,
+    );
+    page.counters(
+        "rocketmq_throughput_out",
+        "bytes of messages given to consumers",
+        bytes,
+    );
+}
+
+/// Counts clients with the same labels.
+fn count(clients: impl Iterator<Item = MetricLabels>) -> Vec<(MetricLabels, i64)> {
+    let mut counts = BTreeMap::new();
+    for labels in clients {
+        *counts.entry(labels).or_insert(0) += 1;
+    }
+    counts.into_iter().collect()
+}
+
+fn client(info: &ClientChannelInfo) -> MetricLabels {
+    vec![
+        ("language", info.language.name().to_lowercase()),
+        ("version", version_name(info.version).to_lowercase()),
+        ("protocol_type", "remoting".to_owned()),
+    ]
+}
+
+fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+    let producers = broker.clients.producers.all();
+    page.gauges(
+        "rocketmq_producer_connections",
+        "connections of producers, once for each of their groups",
+        count(producers.values().flatten().map(client)),
+    );
+    let groups = broker.clients.consumers.all();
+    let consumers = groups.iter().flat_map(|(group, members)| {
+        let mode = match members.consume_type() {
+            ConsumeType::ConsumeActively => "pull",
+            ConsumeType::ConsumePassively => "push",
+            ConsumeType::ConsumePop => "pop",
+            _ => "unknown",
+        };
+        let of_group = [
+            ("consumer_group", group.clone()),
+            ("consume_mode", mode.to_owned()),
+            ("is_system", is_system_group(group).to_string()),
+        ];
+        let members = members.members().into_iter();
+        members.map(move |info| of_group.iter().cloned().chain(client(&info)).collect())
+    });
+    page.gauges(
+        "rocketmq_consumer_connections",
+        "connections of consumers",
+        limit.cut("consumers", count(consumers)),
+    );
+}
+
+fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+    let pairs = limit.cut("backlogs", lag::pairs(broker));
+    let backlogs = lag::backlogs(broker, pairs);
+    let rows = |value: fn(&ConsumerLag) -> Option<i64>| {
+        let row = |backlog: &ConsumerLag| {
+            let labels = vec![
+                ("consumer_group", backlog.group.clone()),
+                ("topic", backlog.topic.clone()),
+                ("is_retry", backlog.is_retry.to_string()),
+                (
+                    "is_system",
+                    is_system(broker, &backlog.topic, &backlog.group),
+                ),
+            ];
+            Some((labels, value(backlog)?))
+        };
+        backlogs.iter().filter_map(row).collect()
+    };
+    page.gauges(
+        "rocketmq_consumer_lag_messages",
+        "messages that a group has not acknowledged",
+        rows(|b| Some(b.ready + b.in_flight)),
+    );
+    page.gauges(
+        "rocketmq_consumer_lag_latency_milliseconds",
+        "age of the first message that a group has not acknowledged; 0 without such a message",
+        rows(|b| b.lag_ms),
+    );
+    page.gauges(
+        "rocketmq_consumer_ready_messages",
+        "messages that no consumer of a group has got yet",
+        rows(|b| Some(b.ready)),
+    );
+    page.gauges(
+        "rocketmq_consumer_queueing_latency_milliseconds",
+        "age of the first message that no consumer of a group has got yet; 0 without such a message",
+        rows(|b| b.queueing_ms),
+    );
+    page.gauges(
+        "rocketmq_consumer_inflight_messages",
+        "messages that consumers of a group have got, but not acknowledged",
+        rows(|b| Some(b.in_flight)),
+    );
+    // Groups without dead letters are there with 0. Otherwise nobody would see their first one as an increase.
+    let groups = limit.cut("groups", broker.metadata.groups.names());
+    let dead = groups.into_iter().map(|group| {
+        let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+        let count = broker.node.stats.sum(TOPIC_PUT_NUMS, &topic);
+        let is_system = is_system_group(&group).to_string();
+        (
+            vec![("consumer_group", group), ("is_system", is_system)],
+            count,
+        )
+    });
+    page.counters(
+        "rocketmq_send_to_dlq_messages",
+        "messages that were retried too often and stored as dead letters",
+        dead.collect(),
+    );
+}
+
+fn storage(page: &mut MetricsPage, broker: &BrokerState) {
+    let figures = broker.store.stats();
+    let labels = || {
+        vec![
+            ("storage_type", "local".to_owned()),
+            ("storage_medium", "disk".to_owned()),
+        ]
+    };
+    let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    for (name, help, value) in [
+        (
+            "rocketmq_storage_size_bytes",
+            "used bytes of the disk with the log, whoever uses them",
+            bytes(figures.disk_total_bytes - figures.disk_free_bytes.min(figures.disk_total_bytes)),
+        ),
+        (
+            "rocketmq_storage_flush_behind_bytes",
+            "bytes written but not on disk yet",
+            bytes(figures.unflushed_bytes),
+        ),
+        (
+            "rocketmq_storage_dispatch_behind_bytes",
+            "bytes written but not in their queues yet",
+            bytes(figures.dispatch_behind_bytes),
+        ),
+    ] {
+        page.gauges(name, help, vec![(labels(), value)]);
+    }
+    // Without a message there is no age.
+    let oldest = Some(broker.store.earliest_message_time()).filter(|at| *at > 0);
+    let age = oldest.map(|at| (labels(), (broker.node.clock.now_ms() - at).max(0)));
+    page.gauges(
+        "rocketmq_storage_message_reserve_time_milliseconds",
+        "age of the oldest message",
+        age.into_iter().collect(),
+    );
+}
+
+/// Messages that wait for a delay level or for a time of their own.
+fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut CardinalityLimit) {
+    let (timer_seconds, unread) = broker.timers.delivery_lag();
+    page.gauge(
+        "rocketmq_timer_enqueue_lag",
+        "messages with a time of their own that are not in the index yet",
+        unread,
+    );
+    page.gauge(
+        "rocketmq_timer_dequeue_latency_milliseconds",
+        "how late the first waiting message with a time of its own is",
+        timer_seconds * 1000,
+    );
+    let table = broker.metadata.topics.table();
+    let waiting = broker
+        .timers
+        .waiting(table.iter().map(|topic| topic.name()));
+    let waiting = waiting.unwrap_or_default().into_iter();
+    let waiting = waiting.map(|(topic, count)| (vec![("topic", topic.to_owned())], count));
+    page.gauges(
+        "rocketmq_timing_messages",
+        "messages that wait for a time of their own",
+        limit.cut("topics with timers", waiting.collect()),
+    );
+
+    let now = broker.node.clock.now_ms();
+    let mut latest = timer_seconds;
+    let mut levels = Vec::new();
+    for waiting in broker.schedule.waiting() {
+        let (level, queue_id) = (waiting.level, queue_of_level(waiting.level));
+        levels.push((vec![("level", level.to_string())], waiting.messages));
+        let stored = broker
+            .store
+            .store_time_at(SCHEDULE_TOPIC, queue_id, waiting.next);
+        if let Some(stored) = stored {
+            let due = stored + broker.schedule.levels().delay_ms(level);
+            latest = latest.max((now - due) / 1000);
+        }
+    }
+    page.gauges(
+        "rocketmq_broker_delayed_messages",
+        "messages that wait for a delay level",
+        levels,
+    );
+    page.gauge(
+        "rocketmq_broker_delivery_late_seconds",
+        "how late the delivery of delayed messages is",
+        latest,
+    );
+}

@@ -1,0 +1,204 @@
+//! One write for the sends of many connections.
+//!
+//! With many connections and one request in flight on each, every read from a socket returns one message. Writing each
+//! message separately would cost a `pwrite`, a dispatch and several locks for each. Instead a worker thread collects
+//! the messages of all connections that it serves. This is its *turn*. The turn ends when the thread has nothing else
+//! to do, or at the limits below; tokio calls a hook right before it parks a worker ([`install`]). Then one call writes
+//! all messages, and this thread sends their answers. A single message is written at once, because its thread is about
+//! to sleep anyway.
+//!
+//! Threads without the hook (tests, other runtimes) have no turns; there each read is written directly.
+
+use std::cell::{Cell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use remoting::Connection;
+use store::Watermarks;
+
+use crate::BrokerState;
+use crate::ack::PendingAck;
+
+/// Limit of socket reads in one turn, so that a thread that always has work still ends its turns.
+const MAX_READS: usize = 64;
+/// Limit of message bytes in one turn, so that they are still in the CPU cache when they are written.
+const MAX_BYTES: usize = 128 * 1024;
+
+/// Sends the answers right after a write. Answers whose position is not reached yet have to wait.
+pub struct AckWriter<'a> {
+    broker: &'a BrokerState,
+    marks: Watermarks,
+    replicated: u64,
+    now: Instant,
+    queued: bool,
+}
+
+impl<'a> AckWriter<'a> {
+    /// Reads the watermarks once for all answers.
+    pub fn new(broker: &'a BrokerState) -> Self {
+        Self {
+            broker,
+            marks: broker.store.watermarks(),
+            replicated: broker.replicas.replicated_position(),
+            now: Instant::now(),
+            queued: false,
+        }
+    }
+
+    /// Appends to `out` the answers for this connection that can be sent now.
+    pub fn write_acks(
+        &mut self,
+        connection: &Arc<Connection>,
+        answers: impl Iterator<Item = PendingAck>,
+        out: &mut BytesMut,
+        ids: &mut String,
+    ) {
+        let broker = self.broker;
+        let writer = broker.acks.writer();
+        for PendingAck { level, answer } in answers {
+            let ready = if level.reached(&self.marks, self.replicated) >= answer.end {
+                Some(broker.acks.check_epoch(answer))
+            } else {
+                let reached = || broker.reached(level);
+                broker.acks.wait(level, connection, answer, reached)
+            };
+            match ready {
+                Some(answer) => {
+                    writer.write(out, &answer, answer.code, None, ids);
+                    let took = self.now.saturating_duration_since(answer.started);
+                    broker.node.metrics.put_latency.record(took);
+                }
+                None => self.queued = true,
+            }
+        }
+    }
+
+    /// If the store failed after the watermarks were read, nobody would send the answers that were just queued. So they
+    /// are answered with the error here.
+    pub fn end(self) {
+        if self.queued
+            && let Some(reason) = self.broker.store.poisoned()
+        {
+            self.broker.acks.fail_all(&reason);
+        }
+    }
+}
+
+thread_local! {
+    /// Whether this thread is a worker with the hook.
+    static TELLS: Cell<bool> = const { Cell::new(false) };
+    static TURN: RefCell<WriteBatch> = RefCell::default();
+}
+
+#[derive(Default)]
+struct WriteBatch {
+    /// The broker whose log must be written; `None` while nothing was appended.
+    broker: Option<Arc<BrokerState>>,
+    /// The connections of the answers, each with the number of its answers.
+    connections: Vec<(Arc<Connection>, usize)>,
+    answers: Vec<PendingAck>,
+    reads: usize,
+    bytes: usize,
+    out: BytesMut,
+    ids: String,
+}
+
+/// Makes the workers of a runtime end their turns before they sleep.
+pub fn install(runtime: &mut tokio::runtime::Builder) -> &mut tokio::runtime::Builder {
+    runtime.on_thread_park(|| {
+        TELLS.set(true);
+        end();
+    })
+}
+
+/// Whether this thread is a worker of such a runtime.
+pub fn is_worker() -> bool {
+    TELLS.get()
+}
+
+/// Keeps the messages and answers of one socket read for the end of this thread's turn. Returns false if this thread
+/// has no turns; then the caller must write the log.
+pub fn enqueue(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    answers: &mut Vec<PendingAck>,
+) -> bool {
+    if !TELLS.get() {
+        return false;
+    }
+    let another = |turn: &WriteBatch| {
+        turn.broker
+            .as_ref()
+            .is_some_and(|b| !Arc::ptr_eq(b, broker))
+    };
+    if TURN.with_borrow(another) {
+        end();
+    }
+    let full = TURN.with_borrow_mut(|turn| {
+        turn.broker.get_or_insert_with(|| Arc::clone(broker));
+        turn.reads += 1;
+        if !answers.is_empty() {
+            turn.bytes += answers.iter().map(|one| one.answer.bytes).sum::<usize>();
+            turn.connections
+                .push((Arc::clone(connection), answers.len()));
+            turn.answers.append(answers);
+        }
+        turn.reads >= MAX_READS || turn.bytes >= MAX_BYTES
+    });
+    if full {
+        end();
+    }
+    true
+}
+
+/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that waits for an answer itself: if
+/// the thread went to sleep, it would have to wake another one for this task.
+pub async fn finish() {
+    if TURN.with_borrow(|turn| turn.broker.is_some()) {
+        tokio::task::yield_now().await;
+        end();
+    }
+}
+
+/// Ends this thread's turn: writes its messages and sends the answers.
+pub fn end() {
+    let Some(mut turn) = TURN
+        .try_with(|turn| {
+            let mut turn = turn.borrow_mut();
+            turn.broker.is_some().then(|| std::mem::take(&mut *turn))
+        })
+        .ok()
+        .flatten()
+    else {
+        return;
+    };
+    // tokio does not catch panics of the hook, and the worker thread must survive.
+    if catch_unwind(AssertUnwindSafe(|| turn.run())).is_err() {
+        tracing::error!("writing and answering the sends of one turn panicked");
+        turn = WriteBatch::default();
+    }
+    TURN.set(turn);
+}
+
+impl WriteBatch {
+    fn run(&mut self) {
+        (self.reads, self.bytes) = (0, 0);
+        let Some(broker) = self.broker.take() else {
+            return;
+        };
+        broker.store.drive();
+        let mut round = AckWriter::new(&broker);
+        let mut answers = self.answers.drain(..);
+        for (connection, count) in self.connections.drain(..) {
+            self.out.clear();
+            let these = answers.by_ref().take(count);
+            round.write_acks(&connection, these, &mut self.out, &mut self.ids);
+            if !self.out.is_empty() {
+                connection.send_encoded(&self.out);
+            }
+        }
+        round.end();
+    }
+}

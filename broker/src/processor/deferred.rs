@@ -1,0 +1,75 @@
+//! Answers that wait until the log is written, to requests other than sends.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use protocol::command::ReplyKey;
+use protocol::response_code;
+use remoting::Connection;
+use remoting::server::RequestView;
+
+use crate::BrokerState;
+use crate::ack::{AckLevel, AckPayload, PendingAck, SendAck};
+use crate::messaging::group_commit::AckWriter;
+
+/// What the answer repeats from its request.
+#[derive(Clone, Copy)]
+pub(super) struct DeferredReply {
+    pub(super) reply: ReplyKey,
+    frame_len: usize,
+    pub(super) received: Instant,
+}
+
+impl DeferredReply {
+    pub(super) fn of(request: &RequestView<'_>) -> Self {
+        Self {
+            reply: request.reply_key(),
+            frame_len: request.frame_len,
+            received: request.received,
+        }
+    }
+
+    /// An answer that waits until the log has reached `end`.
+    pub(super) fn pending(
+        &self,
+        said: AckPayload,
+        level: AckLevel,
+        end: u64,
+        era: u64,
+    ) -> PendingAck {
+        PendingAck {
+            level,
+            answer: SendAck {
+                opaque: self.reply.opaque,
+                serialize_type: self.reply.serialize_type,
+                code: response_code::SUCCESS,
+                queue_id: 0,
+                queue_offset: 0,
+                phy_offset: 0,
+                said,
+                end,
+                bytes: self.frame_len,
+                started: self.received,
+                era,
+            },
+        }
+    }
+}
+
+/// Writes the log and sends the answer when its position is reached.
+pub(super) fn respond(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    pending: PendingAck,
+) {
+    broker.store.drive();
+    let mut out = BytesMut::new();
+    let mut round = AckWriter::new(broker);
+    let ids = &mut String::new();
+    round.write_acks(connection, std::iter::once(pending), &mut out, ids);
+    round.end();
+    if !out.is_empty() {
+        connection.send_encoded(&out);
+    }
+}

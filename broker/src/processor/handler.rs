@@ -1,0 +1,123 @@
+//! Answers of administrative requests, and access to a request's ext fields.
+
+use std::str::FromStr;
+
+use protocol::body::DataVersion;
+use protocol::json::{self, QueueKeyStyle};
+use protocol::{HeaderError, RemotingCommand, response_code};
+
+pub(crate) use crate::request_error::RequestError;
+
+pub(crate) type HandlerResult = Result<RemotingCommand, RequestError>;
+
+/// Success without a body.
+pub(crate) fn ok() -> HandlerResult {
+    Ok(RemotingCommand::response(response_code::SUCCESS))
+}
+
+/// Success with a JSON body.
+pub(crate) fn ok_json<T: serde::Serialize>(body: &T) -> HandlerResult {
+    Ok(RemotingCommand::response(response_code::SUCCESS).json_body(body))
+}
+
+/// Success with a body that is already text.
+pub(crate) fn ok_text(body: String) -> HandlerResult {
+    Ok(RemotingCommand::response(response_code::SUCCESS).with_body(body))
+}
+
+/// Parses the request's body as JSON, in fastjson's dialect.
+pub(crate) fn body<T: serde::de::DeserializeOwned>(
+    request: &RemotingCommand,
+) -> Result<T, RequestError> {
+    request.json().map_err(|error| {
+        RequestError::system_error(format!(
+            "the body of request {} cannot be read: {error}",
+            request.code
+        ))
+    })
+}
+
+/// Access to ext fields by name. A missing field is an error only when it is read as required.
+pub(crate) trait ExtFieldAccess {
+    fn text(&self, name: &str) -> Result<&str, RequestError>;
+    fn text_or_blank(&self, name: &str) -> &str;
+    fn number<T: FromStr>(&self, name: &str) -> Result<T, RequestError>;
+    fn number_or<T: FromStr>(&self, name: &str, default: T) -> T;
+    fn flag(&self, name: &str) -> bool;
+}
+
+impl ExtFieldAccess for RemotingCommand {
+    fn text(&self, name: &str) -> Result<&str, RequestError> {
+        match self.ext(name) {
+            Some(value) if !value.trim().is_empty() => Ok(value),
+            _ => Err(HeaderError::missing(name).into()),
+        }
+    }
+
+    fn text_or_blank(&self, name: &str) -> &str {
+        self.ext(name).unwrap_or_default()
+    }
+
+    fn number<T: FromStr>(&self, name: &str) -> Result<T, RequestError> {
+        let value = self.text(name)?;
+        value.trim().parse().map_err(|_| {
+            HeaderError::Invalid {
+                field: name.to_owned(),
+                value: value.to_owned(),
+            }
+            .into()
+        })
+    }
+
+    fn number_or<T: FromStr>(&self, name: &str, default: T) -> T {
+        self.ext(name)
+            .and_then(|value| value.trim().parse().ok())
+            .unwrap_or(default)
+    }
+
+    fn flag(&self, name: &str) -> bool {
+        self.ext_bool(name) == Some(true)
+    }
+}
+
+/// Most rows in one page of GET_ALL_TOPIC_CONFIG and GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
+const MAX_PAGE_ROWS: usize = 2_000;
+
+/// Returns the requested page of a table, sorted by name, or `None` if the request asks for no page. If the table's
+/// version changed since the last page, the first page is returned, as upstream does: the client sees the new version
+/// and starts again.
+///
+/// Java's clients, tools and slaves of 5.4 and 5.5 stop when only one row is missing
+/// (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`). Therefore a page also takes the last row
+/// if that row would be alone on the next page.
+pub(crate) fn page(
+    request: &RemotingCommand,
+    (from_field, most_field): (&str, &str),
+    version: &DataVersion,
+    rows: usize,
+) -> Option<std::ops::Range<usize>> {
+    let from: usize = request.ext(from_field)?.trim().parse().ok()?;
+    let asked: Option<DataVersion> = request
+        .ext("dataVersion")
+        .and_then(|text| json::from_slice(text.as_bytes()).ok());
+    let from = match asked.as_ref() == Some(version) {
+        true => from.min(rows),
+        false => 0,
+    };
+    let most = request
+        .number_or(most_field, MAX_PAGE_ROWS)
+        .clamp(1, MAX_PAGE_ROWS);
+    let end = from + most;
+    Some(from..if end + 1 >= rows { rows } else { end })
+}
+
+/// A body with maps keyed by queues, in the form that the requesting program can read.
+pub(crate) fn ok_keyed<T: serde::Serialize>(request: &RemotingCommand, body: &T) -> HandlerResult {
+    let text = json::to_vec(body, QueueKeyStyle::for_language(request.language));
+    Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
+}
+
+/// An invalid value; upstream answers INVALID_PARAMETER.
+pub(crate) fn invalid(remark: impl Into<String>) -> RequestError {
+    RequestError::new(response_code::INVALID_PARAMETER, remark)
+}

@@ -1,0 +1,61 @@
+//! Statistics, and deletion of files on request (upstream `AdminBrokerProcessor`).
+
+use std::sync::Arc;
+
+use protocol::RemotingCommand;
+
+use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json};
+use crate::BrokerState;
+
+/// VIEW_BROKER_STATS_DATA (315).
+pub(crate) fn view_broker_stats_data(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
+    let (name, key) = (request.text("statsName")?, request.text("statsKey")?);
+    match broker.node.stats.data(name, key) {
+        Some(data) => ok_json(&data),
+        None => Err(RequestError::system_error(format!(
+            "The stats <{name}> <{key}> not exist"
+        ))),
+    }
+}
+
+/// CLEAN_EXPIRED_CONSUMEQUEUE (306). Does nothing: the store itself removes entries whose messages were deleted from
+/// the log.
+pub(crate) fn clean_expired_consume_queue(
+    _broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    ok()
+}
+
+/// CLEAN_UNUSED_TOPIC (316): deletes the queues of topics that are not configured any more. Removes files, so it may
+/// block.
+///
+/// A slave does nothing: its log can contain messages of a new topic before it has copied the topic's settings.
+pub(crate) fn clean_unused_topic(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    if !broker.node.is_master() {
+        return ok();
+    }
+    let table = broker.metadata.topics.table();
+    let removed = broker.store.clean_unused_topics(&|topic| {
+        table.get(topic).is_some()
+            || broker.metadata.topics.is_system_topic(topic)
+            || store::is_light_queue(topic)
+    });
+    tracing::info!(?removed, "cleaned unused topics");
+    ok()
+}
+
+/// DELETE_EXPIRED_COMMITLOG (329).
+pub(crate) fn delete_expired_commit_log(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    broker.store.delete_expired_now();
+    ok()
+}

@@ -1,0 +1,98 @@
+//! Tables that slaves copy from their master, and the state of replication (upstream `AdminBrokerProcessor`).
+
+use std::sync::Arc;
+
+use protocol::RemotingCommand;
+
+use super::consumer_manage::knows_offsets;
+use super::handler::{HandlerResult, RequestError, ok, ok_json, ok_text};
+use crate::BrokerState;
+use crate::{ha, slave};
+
+/// Size of one part of the answer to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed it.
+const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
+
+/// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame; all others get the
+/// whole table.
+pub(crate) fn get_all_consumer_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
+    knows_offsets(broker)?;
+    let Some(after) = request.ext(slave::OFFSETS_AFTER) else {
+        return ok_text(broker.metadata.offsets.encode());
+    };
+    let (text, last) = broker
+        .metadata
+        .offsets
+        .encode_after(after, OFFSET_PAGE_BYTES);
+    let answer = ok_text(text)?;
+    Ok(match last {
+        Some(last) => answer.with_ext(slave::OFFSETS_AFTER, last),
+        None => answer,
+    })
+}
+
+/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for the position below which all delivered messages lie.
+pub(crate) fn get_all_delay_offset(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
+    let answer = ok_text(broker.schedule.encode_for_slaves())?;
+    if request.ext(slave::DELIVERED_BELOW).is_none() {
+        return Ok(answer);
+    }
+    // Must be read after the offsets.
+    let below = broker.store.confirm_offset().to_string();
+    Ok(answer.with_ext(slave::DELIVERED_BELOW, below))
+}
+
+/// GET_TIMER_CHECK_POINT (60): the progress of the delivery of timer messages.
+pub(crate) fn get_timer_check_point(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    match broker.timers.encode_for_slaves() {
+        Some(checkpoint) => Ok(ok()?.with_body(checkpoint)),
+        None => Err(RequestError::system_error("The checkpoint is null")),
+    }
+}
+
+/// GET_TIMER_METRICS (61): the number of waiting timer messages of each topic.
+pub(crate) fn get_timer_metrics(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    match broker.timer_metrics() {
+        Some(metrics) => ok_text(metrics),
+        None => Err(RequestError::system_error("The timerMessageStore is null")),
+    }
+}
+
+/// GET_ALL_MESSAGE_REQUEST_MODE (402).
+pub(crate) fn get_all_message_request_mode(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    ok_json(&broker.metadata.request_modes.wrapper())
+}
+
+/// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group changed. This broker asks the name servers at
+/// once who the master is; what follows from that is decided in `acting_master`.
+pub(crate) fn notify_min_broker_id_change(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+) -> HandlerResult {
+    if request.ext("brokerName") == Some(broker.node.name()) {
+        broker.node.registrar.register_all();
+    }
+    ok()
+}
+
+/// GET_BROKER_HA_STATUS (907).
+pub(crate) fn get_broker_ha_status(
+    broker: &Arc<BrokerState>,
+    _request: &RemotingCommand,
+) -> HandlerResult {
+    ok_json(&ha::status(broker))
+}

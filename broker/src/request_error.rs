@@ -1,0 +1,92 @@
+//! Refusals of requests: the response code and the remark that the client gets.
+
+use protocol::{HeaderError, RemotingCommand, response_code};
+use store::PutError;
+
+use crate::committer::{CommitUnknown, MetadataCommitError};
+
+/// A request that is answered with an error code.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RequestError {
+    pub(crate) code: i32,
+    pub(crate) remark: String,
+    /// What forbids a pull; 0 for other requests.
+    pub(crate) forbidden: i32,
+}
+
+/// What forbids a pull, for clients of 5.x (upstream `ForbiddenType`).
+pub(crate) mod forbidden {
+    pub(crate) const BROKER: i32 = 1;
+    pub(crate) const GROUP: i32 = 2;
+    pub(crate) const TOPIC: i32 = 3;
+    pub(crate) const BROADCASTING: i32 = 4;
+    pub(crate) const SUBSCRIPTION: i32 = 5;
+}
+
+impl RequestError {
+    pub(crate) fn new(code: i32, remark: impl Into<String>) -> Self {
+        Self {
+            code,
+            remark: remark.into(),
+            forbidden: 0,
+        }
+    }
+
+    /// A pull that is not permitted.
+    pub(crate) fn forbidden(what: i32, remark: impl Into<String>) -> Self {
+        Self {
+            forbidden: what,
+            ..Self::new(response_code::NO_PERMISSION, remark)
+        }
+    }
+
+    pub(crate) fn system_error(remark: impl Into<String>) -> Self {
+        Self::new(response_code::SYSTEM_ERROR, remark)
+    }
+
+    pub(crate) fn topic_absent(topic: &str) -> Self {
+        Self::new(
+            response_code::TOPIC_NOT_EXIST,
+            format!("topic[{topic}] not exist"),
+        )
+    }
+}
+
+impl From<RequestError> for RemotingCommand {
+    fn from(refused: RequestError) -> Self {
+        let error = Self::error(refused.code, refused.remark);
+        match refused.forbidden {
+            0 => error,
+            what => error.with_ext("forbiddenType", what.to_string()),
+        }
+    }
+}
+
+impl From<HeaderError> for RequestError {
+    fn from(error: HeaderError) -> Self {
+        Self::system_error(error.to_string())
+    }
+}
+
+/// A change of topics or groups that was not committed, or whose outcome is unknown.
+impl From<MetadataCommitError> for RequestError {
+    fn from(refusal: MetadataCommitError) -> Self {
+        let error = match refusal {
+            MetadataCommitError::NotTaken(error) => error,
+            MetadataCommitError::InDoubt(doubt) => return doubt.into(),
+        };
+        let code = match &error {
+            PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,
+            PutError::Busy(_) => response_code::SYSTEM_BUSY,
+            _ => response_code::SYSTEM_ERROR,
+        };
+        Self::new(code, format!("nothing is changed: {error}"))
+    }
+}
+
+/// The outcome of a change is unknown. The response code is the same as for a message whose outcome is unknown.
+impl From<CommitUnknown> for RequestError {
+    fn from(doubt: CommitUnknown) -> Self {
+        Self::system_error(doubt.to_string())
+    }
+}

@@ -1,0 +1,404 @@
+//! Functions for the Raft log of a dledger group. Each entry of the log is a frame.
+//!
+//! The leader creates entries with [`MessageStore::append`], which is only allowed while the *gate* is open. Their messages
+//! are known and go directly to queues and index. Other entries come as complete frames from [`MessageStore::append_entry`]
+//! and [`MessageStore::append_received`]. Their messages are read back from the log after they are committed, as on a slave.
+
+use super::*;
+
+impl MessageStore {
+    fn table(&self) -> Result<&FrameTable, StoreError> {
+        self.frames
+            .as_ref()
+            .ok_or_else(|| StoreError::Invalid("this log has no frames".to_owned()))
+    }
+
+    pub(crate) fn header_at(&self, position: u64) -> Result<Option<RaftFrame>, StoreError> {
+        let mut header = Vec::with_capacity(FRAME_HEADER);
+        self.read_log(position, FRAME_HEADER, &mut header)?;
+        Ok(RaftFrame::parse(&header).filter(|f| f.position == position))
+    }
+
+    /// Index and term of the last entry.
+    pub fn last_entry(&self) -> EntryId {
+        self.frames
+            .as_ref()
+            .map_or(EntryId::default(), FrameTable::last)
+    }
+
+    /// Index and term of the entry before the first one in the log.
+    pub fn compacted_entry(&self) -> EntryId {
+        self.log_start().0
+    }
+
+    /// Index and term of the entry before the first one, and the position of the first one. Both are from the same
+    /// moment, also while retention deletes a file: another member that begins its log there would otherwise wait for
+    /// entries at positions that do not exist.
+    pub fn log_start(&self) -> (EntryId, u64) {
+        let start = self.frames.as_ref().map(FrameTable::start);
+        start.unwrap_or_else(|| (EntryId::default(), self.log.min()))
+    }
+
+    /// Returns the frame of an entry, or `None` if the entry is not in the log.
+    pub fn frame(&self, index: u64) -> Result<Option<RaftFrame>, StoreError> {
+        self.table()?.frame(index, |at| self.header_at(at))
+    }
+
+    /// Term of an entry in the log, or of the one before the first.
+    pub fn entry_term(&self, index: u64) -> Result<Option<u64>, StoreError> {
+        self.table()?.term(index, |at| self.header_at(at))
+    }
+
+    /// Index of the last entry that ends at or below `position`.
+    pub fn entry_below(&self, position: u64) -> Result<u64, StoreError> {
+        self.table()?.index_below(position, |at| self.header_at(at))
+    }
+
+    /// End position of an entry. For the entry before the first one, it is the start of the log.
+    pub fn entry_end(&self, index: u64) -> Result<Option<u64>, StoreError> {
+        let (before, start) = self.log_start();
+        if index == before.index {
+            return Ok(Some(start));
+        }
+        Ok(self.frame(index)?.map(|f| f.end()))
+    }
+
+    /// Appends header and body of a frame to `out`.
+    pub fn read_frame(&self, frame: &RaftFrame, out: &mut Vec<u8>) -> Result<(), StoreError> {
+        if frame.end() > self.appended() {
+            return Err(StoreError::Invalid(format!(
+                "entry {} is behind the end of the log",
+                frame.index
+            )));
+        }
+        let start = out.len();
+        self.read_log(frame.position, frame.len as usize, out)?;
+        if RaftFrame::parse(&out[start..]) != Some(*frame) {
+            out.truncate(start);
+            return Err(StoreError::Damaged(format!(
+                "entry {} is not at its position in the log",
+                frame.index
+            )));
+        }
+        Ok(())
+    }
+
+    /// Opens the gate: `append` creates entries of this term from now on. All existing entries must be committed and in
+    /// their queues, because the next queue offsets follow them.
+    pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
+        self.check_writable(AppendPriority::Essential, || 0)?;
+        let table = self.table().map_err(|_| PutError::NotLeader)?;
+        let mut state = self.append.lock();
+        if term < table.last().term {
+            return Err(PutError::NotLeader);
+        }
+        if self.confirm_offset() < state.tail.position {
+            return Err(PutError::Busy(
+                "messages of earlier leaders are not in their queues yet",
+            ));
+        }
+        self.scan_from.store(u64::MAX, Ordering::Release);
+        state.gate = Some(term);
+        Ok(())
+    }
+
+    /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can add entries after it.
+    pub fn close_gate(&self) -> EntryId {
+        let mut state = self.append.lock();
+        state.gate = None;
+        self.last_entry()
+    }
+
+    /// Waits until a frame that was stamped and ends at `end` is completely appended.
+    pub fn wait_appended(&self, end: u64) {
+        if self.appended() < end {
+            drop(self.append.lock());
+        }
+    }
+
+    /// Whether `append` is allowed.
+    pub fn gate_is_open(&self) -> bool {
+        self.append.lock().gate.is_some()
+    }
+
+    /// Whether the gate is closed and new messages are read back from the log, as after [`MessageStore::follow_log`].
+    pub fn is_following(&self) -> bool {
+        self.append.lock().gate.is_none() && self.scan_from.load(Ordering::Acquire) != u64::MAX
+    }
+
+    /// Changes to reading messages back from the log, also those that this store appended itself. The gate must be
+    /// closed. Positions and queue offsets of uncommitted entries can be assigned again.
+    pub fn follow_log(&self) -> Result<(), StoreError> {
+        self.drive();
+        let mut writer = self.writer.lock();
+        let mut state = self.append.lock();
+        if state.gate.is_some() {
+            return Err(StoreError::Invalid(
+                "the log is open for appends of the leader".to_owned(),
+            ));
+        }
+        if self.scan_from.load(Ordering::Acquire) != u64::MAX {
+            return Ok(());
+        }
+        let WriterState {
+            batch, unconfirmed, ..
+        } = &mut *writer;
+        let given_up = state
+            .pending
+            .drain(..)
+            .chain(batch.drain(..))
+            .chain(unconfirmed.drain(..));
+        for arrival in given_up {
+            self.queues.sync_next_offset(&arrival.queue);
+        }
+        self.scan_from
+            .store(self.confirm_offset(), Ordering::Release);
+        Ok(())
+    }
+
+    /// Sets the function that is called before `append` creates an entry. Must be called before the gate is opened for
+    /// the first time.
+    pub fn set_frame_append_hook(&self, stamp: Arc<dyn FrameAppendHook>) {
+        let _ = self.frame_stamp.set(stamp);
+    }
+
+    /// Calls the frame stamp for the next frame. After this the append cannot fail any more.
+    pub(super) fn run_frame_append_hook(
+        &self,
+        table: &FrameTable,
+        state: &AppendState,
+        term: u64,
+        kind: u32,
+        total: u64,
+    ) -> Result<(), PutError> {
+        let Some(stamp) = self.frame_stamp.get() else {
+            return Ok(());
+        };
+        let entry = EntryId {
+            index: table.last().index + 1,
+            term,
+        };
+        let end = state.tail.position;
+        let fits = total + END_FILE_MIN_BLANK <= state.segment_end - end;
+        stamp.stamp(
+            entry,
+            kind,
+            if fits { end } else { state.segment_end },
+            total as u32,
+        )
+    }
+
+    /// Appends a frame. Call it under the append lock, after [`MessageStore::roll`].
+    pub(super) fn push_frame(
+        &self,
+        table: &FrameTable,
+        state: &mut AppendState,
+        term: u64,
+        kind: u32,
+        body: &[u8],
+    ) -> RaftFrame {
+        let frame = RaftFrame {
+            index: table.last().index + 1,
+            term,
+            position: state.tail.position,
+            len: (FRAME_HEADER + body.len()) as u32,
+            kind,
+            crc: crc32fast::hash(body),
+        };
+        self.ring.push(&mut state.tail, &frame.header());
+        self.ring.push(&mut state.tail, body);
+        table.push(frame);
+        frame
+    }
+
+    /// Appends an entry of the Raft group itself, without messages. This works whether the gate is open or not. Call
+    /// [`MessageStore::drive`] afterwards.
+    pub fn append_entry(&self, term: u64, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
+        self.check_not_poisoned()?;
+        let table = self.table().map_err(|_| PutError::NotLeader)?;
+        let total = self.fits(FRAME_HEADER + body.len())?;
+        let mut state = self.append.lock();
+        self.check_ring_capacity(state.tail.position, 2 * total + END_FILE_MIN_BLANK)?;
+        self.roll(&mut state, total);
+        let frame = self.push_frame(table, &mut state, term, kind, body);
+        self.appended.store(state.tail.position, Ordering::Release);
+        Ok(frame)
+    }
+
+    /// Allows retention to delete the segments before the end of this entry. The caller guarantees that the entry is
+    /// final, that is, it can no longer be removed and replaced. Without this call no segment is deleted.
+    pub fn allow_deletion_before(&self, index: u64) -> Result<(), StoreError> {
+        if let Some(end) = self.entry_end(index)? {
+            self.deletable.fetch_max(end, Ordering::AcqRel);
+        }
+        Ok(())
+    }
+
+    /// Whether frames of this total size can be received now. False if the disk is full or too many bytes wait to be
+    /// written.
+    pub fn has_capacity(&self, bytes: u64) -> bool {
+        // Each frame can start a new file, after padding that is at most as long as the frame.
+        !self.stalled.load(Ordering::Acquire)
+            && self
+                .check_log_capacity(self.appended(), 2 * bytes + END_FILE_MIN_BLANK)
+                .is_ok()
+    }
+
+    /// Appends an entry without messages on behalf of the leader's broker. Like entries of `append`, it needs an open
+    /// gate and is stamped. Call [`MessageStore::drive`] afterwards.
+    pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
+        self.check_writable(AppendPriority::Essential, || body.len())?;
+        let table = self.table().map_err(|_| PutError::NotLeader)?;
+        let total = self.fits(FRAME_HEADER + body.len())?;
+        let mut state = self.append.lock();
+        let term = state.gate.ok_or(PutError::NotLeader)?;
+        self.check_capacity(state.tail.position, 2 * total + END_FILE_MIN_BLANK)?;
+        self.run_frame_append_hook(table, &state, term, kind, total)?;
+        self.roll(&mut state, total);
+        let frame = self.push_frame(table, &mut state, term, kind, body);
+        self.appended.store(state.tail.position, Ordering::Release);
+        Ok(frame)
+    }
+
+    /// Appends a frame that was received from the leader, at the same position as in the leader's log. Call
+    /// [`MessageStore::drive`] afterwards.
+    pub fn append_received(&self, frame: &RaftFrame, bytes: &[u8]) -> Result<(), PutError> {
+        self.check_not_poisoned()?;
+        let table = self.table().map_err(|_| PutError::NotLeader)?;
+        let total = self.fits(bytes.len())?;
+        let mut state = self.append.lock();
+        let end = state.tail.position;
+        let wrong = PutError::WrongPosition {
+            position: frame.position,
+            end,
+        };
+        let last = table.last();
+        if !frame.verify(bytes)
+            || frame.index != last.index + 1
+            || frame.term < last.term
+            || state.gate.is_some()
+            || self.scan_from.load(Ordering::Acquire) == u64::MAX
+        {
+            return Err(wrong);
+        }
+        // The leader starts a new file under the same condition as we do.
+        let rest = state.segment_end - end;
+        let fits = total + END_FILE_MIN_BLANK <= rest;
+        let place = if fits { end } else { state.segment_end };
+        if frame.position != place {
+            return Err(wrong);
+        }
+        self.check_ring_capacity(end, 2 * total + END_FILE_MIN_BLANK)?;
+        self.roll(&mut state, total);
+        self.ring.push(&mut state.tail, bytes);
+        table.push(*frame);
+        self.appended.store(state.tail.position, Ordering::Release);
+        Ok(())
+    }
+
+    /// Checks that the store has not failed. A full disk is accepted, because the entry can wait in memory until there
+    /// is space.
+    fn check_not_poisoned(&self) -> Result<(), PutError> {
+        match self.writable() {
+            Err(NotWritableReason::DiskFull(_)) | Ok(()) => Ok(()),
+            Err(other) => Err(other.into()),
+        }
+    }
+
+    fn fits(&self, len: usize) -> Result<u64, PutError> {
+        let limit = (self.log.size() - END_FILE_MIN_BLANK) as usize;
+        if len > limit {
+            return Err(PutError::MessageTooLarge { size: len, limit });
+        }
+        Ok(len as u64)
+    }
+
+    /// Removes this entry and all later ones, which must not be committed. The gate must be closed. The change is
+    /// durable when the function returns.
+    pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
+        let Some(frame) = self.frame(index)? else {
+            return if index > self.last_entry().index {
+                Ok(())
+            } else {
+                Err(StoreError::Invalid(format!(
+                    "entry {index} is not in the log"
+                )))
+            };
+        };
+        if frame.position < self.confirm_offset() {
+            return Err(StoreError::Invalid(format!("entry {index} is committed")));
+        }
+        self.follow_log()?;
+        // Also remove padding after the previous entry. The position of the next frame must depend only on that entry,
+        // or the members' logs would differ.
+        let cut = match self.entry_end(index - 1)? {
+            Some(end) if end >= self.confirm_offset() => end,
+            _ => frame.position,
+        };
+        if !self.truncate_unconfirmed(cut)? {
+            return Ok(());
+        }
+        // Sync the cut. Otherwise the removed entries could reappear after a power cut, next to the new ones.
+        let synced = match self.log.at(cut) {
+            Some(segment) => self.log.sync(&segment),
+            None => Ok(()),
+        };
+        let dir = self.log.dir();
+        synced
+            .and_then(|()| fs::File::open(dir)?.sync_all())
+            .map_err(|e| {
+                // Linux reports a failed write only once, so the next sync would succeed wrongly.
+                self.poison(format!("sync {}: {e}", dir.display()));
+                StoreError::io("sync", dir, e)
+            })
+    }
+
+    /// Cuts the log at `position`, above which nothing is visible. So queues and index need no change. Returns whether
+    /// files were cut; data that was not written yet is only removed from memory.
+    fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
+        let _flushing = self.flushing.lock();
+        let _writer = self.writer.lock();
+        let mut state = self.append.lock();
+        if let Some(reason) = self.poisoned() {
+            return Err(NotWritableReason::Poisoned(reason).into());
+        }
+        let on_file = position < self.written();
+        if on_file {
+            self.flush_mark.record_truncation(position)?;
+            self.inherited.fetch_min(position, Ordering::AcqRel);
+            self.prepared.fetch_min(position, Ordering::Relaxed);
+        }
+        self.table()?
+            .truncate_to(position, |at| self.header_at(at))?;
+        for mark in [
+            &self.confirm_limit,
+            &self.flushed,
+            &self.written,
+            &self.appended,
+            &self.write_target,
+        ] {
+            mark.fetch_min(position, Ordering::AcqRel);
+        }
+        self.debug_check();
+        state.tail = self.ring.truncate(position);
+        state.segment_end = position - position % self.log.size() + self.log.size();
+        if on_file {
+            self.log.truncate(position)?;
+        }
+        Ok(on_file)
+    }
+
+    /// Replaces the whole log, because the leader no longer has its next entries. The new log continues after `entry`,
+    /// at `position`, which must be the start of a segment. Queues and index are emptied.
+    pub fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
+        let table = self.table()?;
+        self.close_gate();
+        self.follow_log()?;
+        self.drive();
+        table.prepare_reset(entry, position)?;
+        self.truncate_to(self.log.min())?;
+        self.start_at(position)?;
+        self.scan_from.store(position, Ordering::Release);
+        table.start_after(entry, position)
+    }
+}

@@ -1,0 +1,190 @@
+//! Light queues (`%LMQ%…`): a message is in its own queue and in those that it names.
+
+use broker::BrokerConfig;
+use protocol::message::records;
+use protocol::{json, request_code as code};
+
+use crate::admin::support::{RecordingClient as Admin, TestCluster, property};
+use crate::ha::support::{level, master, points_at, same_queues, slave};
+use crate::support::*;
+
+const ALL: &str = "%LMQ%mqtt%all";
+const ODD: &str = "%LMQ%mqtt%odd";
+/// The names of a client of MQTT.
+const DEVICE: &str = "%LMQ%GID@@@device";
+const DEVICE_QUEUE: &str = "%LMQ%p2p%GID@@@device";
+
+fn light(config: &mut BrokerConfig) {
+    config.enable_lmq = true;
+    config.enable_multi_dispatch = true;
+}
+
+fn named(names: &[&str]) -> String {
+    format!("INNER_MULTI_DISPATCH\u{1}{}\u{2}", names.join(","))
+}
+
+async fn fill(admin: &Admin, messages: usize) {
+    for n in 0..messages {
+        let names = if n % 2 == 0 {
+            vec![ALL]
+        } else {
+            vec![ODD, ALL]
+        };
+        admin.produce("T", 0, &n.to_string(), &named(&names)).await;
+    }
+}
+
+/// Bodies of a light queue, with the offsets that the messages say.
+async fn content(admin: &Admin, topic: &str) -> Vec<(String, String)> {
+    let mut content = Vec::new();
+    loop {
+        let next = i64::try_from(content.len()).unwrap();
+        let answer = admin.pull("%LMQ%reader", topic, 0, next).await;
+        if answer.code != 0 {
+            return content;
+        }
+        for record in records(&answer.body) {
+            let record = record.unwrap();
+            let body = String::from_utf8(record.body.to_vec()).unwrap();
+            let offsets = property(&record, "INNER_MULTI_QUEUE_OFFSET").unwrap();
+            content.push((body, offsets));
+        }
+    }
+}
+
+fn odd(messages: usize) -> Vec<(String, String)> {
+    let odd = (0..messages).filter(|n| n % 2 == 1);
+    odd.map(|n| (n.to_string(), format!("{},{n}", n / 2)))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queues() {
+    let rig = TestCluster::start_with(light).await;
+    rig.admin.create_topic("T", 1).await;
+    fill(&rig.admin, 25).await;
+    assert_eq!(content(&rig.admin, ODD).await, odd(25));
+    assert_eq!(content(&rig.admin, ALL).await.len(), 25);
+    let offset = async |admin: &Admin, request, topic| {
+        let fields = [("topic", topic), ("queueId", "0")];
+        let answer = admin.ok(request, &fields).await;
+        answer.ext("offset").unwrap().to_owned()
+    };
+    assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "12");
+    assert_eq!(offset(&rig.admin, code::GET_MIN_OFFSET, ODD).await, "0");
+    assert!(rig.broker.state.metadata.topics.table().get(ODD).is_none());
+
+    // A message wakes the polls of each queue that it names.
+    let (odd_client, all_client) = (rig.client(), rig.client());
+    let polls = [(&odd_client, ODD, 12), (&all_client, ALL, 25)];
+    let [first, second] = polls
+        .map(|(client, topic, next)| client.send(pull("%LMQ%reader", topic, 0, next, "*", 20_000)));
+    let held = &rig.broker.state.held;
+    let send = async {
+        until("both polls to wait", || held.len() == 2).await;
+        rig.admin.produce("T", 0, "25", &named(&[ODD, ALL])).await;
+    };
+    let (first, second, ()) = tokio::join!(first, second, send);
+    for answer in [first, second] {
+        assert_eq!(records(&answer.body).count(), 1, "{:?}", answer.remark);
+    }
+
+    // Names with a slash are left out, and a name counts once. Retries are in no light queue again.
+    let names = named(&["%LMQ%a/b", ODD, "plain", ODD]);
+    rig.admin.produce("T", 0, "last", &names).await;
+    let expected = ("last".to_owned(), "0,13,0,0".to_owned());
+    assert_eq!(content(&rig.admin, ODD).await.last(), Some(&expected));
+    rig.admin.create_group("G").await;
+    rig.admin
+        .produce("%RETRY%G", 0, "retry", &named(&[ODD]))
+        .await;
+    assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "14");
+
+    let folder = rig.stop().await;
+    std::fs::remove_dir_all(folder.path().join("store/consumequeue").join(ODD)).unwrap();
+    let rig = TestCluster::start_in(folder, light).await;
+    let found = content(&rig.admin, ODD).await;
+    assert_eq!((found.len(), found.last()), (14, Some(&expected)));
+    rig.admin.produce("T", 0, "next", &named(&[ODD])).await;
+    assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "15");
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offsets_are_kept_as_the_original_does_and_stay_when_the_key_changes() {
+    let rig = TestCluster::start_with(light).await;
+    rig.admin.create_topic("T", 1).await;
+    rig.admin.create_group("G").await;
+    fill(&rig.admin, 9).await;
+    let commit = async |admin: &Admin, group, topic, offset| {
+        let fields = [
+            ("consumerGroup", group),
+            ("topic", topic),
+            ("queueId", "0"),
+            ("commitOffset", offset),
+        ];
+        admin.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
+    };
+    commit(&rig.admin, "%LMQ%reader", ODD, "3").await;
+    commit(&rig.admin, DEVICE, DEVICE_QUEUE, "0").await;
+    commit(&rig.admin, "G", DEVICE_QUEUE, "0").await;
+    commit(&rig.admin, "G", "T", "5").await;
+    let folder = rig.stop().await;
+    let text = std::fs::read(folder.path().join("store/config/lmqConsumerOffset.json")).unwrap();
+    let file = json::parse(&text).unwrap();
+    assert_eq!(file["lmqOffsetTable"]["%LMQ%mqtt%odd@%LMQ%reader"], 3);
+    assert_eq!(file["offsetTable"]["T@G"]["0"], 5);
+    let committed = async |admin: &Admin, group, topic| {
+        let fields = [("consumerGroup", group), ("topic", topic), ("queueId", "0")];
+        let answer = admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
+        answer.ext("offset").unwrap().to_owned()
+    };
+    let rig = TestCluster::start_in(folder, light).await;
+    assert_eq!(committed(&rig.admin, "%LMQ%reader", ODD).await, "3");
+    let offsets = &rig.broker.state.metadata.offsets;
+    for group in [DEVICE, "G"] {
+        assert_eq!(offsets.query(group, DEVICE_QUEUE, 0), Some(0), "{group}");
+    }
+    let rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
+    assert_eq!(committed(&rig.admin, "G", "T").await, "5");
+    // Without the keys, a name has no meaning.
+    assert_ne!(rig.admin.pull("G", ODD, 0, 0).await.code, 0);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_names_too_many_new_queues_is_refused() {
+    let rig = TestCluster::start_with(|config| {
+        light(config);
+        config.max_lmq_consume_queue_num = 2;
+    })
+    .await;
+    rig.admin.create_topic("T", 1).await;
+    fill(&rig.admin, 4).await;
+    let further = message("T", 0, 1, &named(&[ODD, "%LMQ%third"]), b"x");
+    let answer = rig.admin.send(further).await;
+    assert_eq!(answer.code, 1, "{:?}", answer.remark);
+    assert_eq!(rig.broker.state.store.max_offset("T", 0), 4);
+    assert_ne!(rig.admin.pull("G", "%LMQ%third", 0, 0).await.code, 0);
+    fill(&rig.admin, 2).await;
+    assert_eq!(content(&rig.admin, ODD).await.len(), 3);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slave_has_the_same_light_queues() {
+    let dir = tempfile::tempdir().unwrap();
+    let with = |mut config: BrokerConfig| {
+        light(&mut config);
+        config
+    };
+    let master = start(with(master(dir.path(), "ASYNC_MASTER"))).await;
+    let slave = start(with(slave(dir.path(), 1))).await;
+    points_at(&slave, &master);
+    fill(&Admin::of(&master), 30).await;
+    until("the slave to have everything", || level(&master, &slave)).await;
+    same_queues(&master, &slave);
+    assert_eq!(slave.state.store.max_offset(ODD, 0), 15);
+    slave.shutdown().await;
+    master.shutdown().await;
+}

@@ -1,0 +1,128 @@
+//! Copies topics and consumer groups from one broker to another.
+
+use std::collections::BTreeSet;
+
+use super::{AdminClient, Result};
+use protocol::body::{
+    CreateTopicListRequestBody, DataVersion, SubscriptionGroupList, TopicConfig,
+    TopicConfigSerializeWrapper,
+};
+
+/// Prefixes of topics that brokers create themselves when they need them.
+const AUTO_CREATED_PREFIXES: [&str; 4] =
+    ["%RETRY%", "%DLQ%", "rmq_sys_", "TRANS_CHECK_MAX_TIME_TOPIC"];
+/// Topics or groups in one request. A broker creates so many well within the time limit.
+const BATCH_SIZE: usize = 1_000;
+
+impl AdminClient {
+    /// All topics of a broker but those that it made itself; `None` if its table still has this version.
+    pub async fn user_topics(
+        &self,
+        broker: &str,
+        known: Option<DataVersion>,
+    ) -> Result<Option<TopicConfigSerializeWrapper>> {
+        let Some(mut table) = self.changed_topic_configs(broker, known).await? else {
+            return Ok(None);
+        };
+        let system = self.system_topics(broker).await?.topic_list;
+        table
+            .topic_config_table
+            .retain(|name, _| is_user_topic(name, &system));
+        Ok(Some(table))
+    }
+
+    /// Creates topics with the settings that another broker has. Those that exist get at least as many queues.
+    pub async fn copy_topics(&self, from: &str, to: &str, topics: &BTreeSet<String>) -> Result<()> {
+        if topics.is_empty() {
+            return Ok(());
+        }
+        let source = self.topic_configs(from).await?.topic_config_table;
+        let there = self.topic_configs(to).await?.topic_config_table;
+        let wanted = topics.iter();
+        let wanted = wanted.filter_map(|name| Some(merged(source.get(name)?, there.get(name))));
+        for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
+            let list = CreateTopicListRequestBody {
+                topic_config_list: rows.to_vec(),
+            };
+            self.create_topics(to, &list).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates consumer groups with the settings that another broker has.
+    pub async fn copy_subscription_groups(
+        &self,
+        from: &str,
+        to: &str,
+        groups: &BTreeSet<String>,
+    ) -> Result<()> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let source = self.subscription_groups(from).await?;
+        let mut source = source.subscription_group_table;
+        let wanted = groups.iter().filter_map(|name| source.remove(name));
+        for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
+            let list = SubscriptionGroupList {
+                group_config_list: rows.to_vec(),
+            };
+            self.create_subscription_groups(to, &list).await?;
+        }
+        Ok(())
+    }
+}
+
+fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
+    let starts = |prefix: &&str| {
+        let start = topic.get(..prefix.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(starts)
+}
+
+/// The settings of a topic on its new broker. A topic that is there already keeps its settings and gets more queues.
+fn merged(source: &TopicConfig, there: Option<&TopicConfig>) -> TopicConfig {
+    let Some(there) = there else {
+        return source.clone();
+    };
+    TopicConfig {
+        perm: there.perm | source.perm,
+        read_queue_nums: there.read_queue_nums.max(source.read_queue_nums),
+        write_queue_nums: there.write_queue_nums.max(source.write_queue_nums),
+        ..there.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_gets_the_larger_number_of_queues_and_keeps_its_other_settings() {
+        let eight = TopicConfig::new("t", 8, 6);
+        assert_eq!(merged(&eight, None), eight);
+        let mut there = TopicConfig::new("t", 4, 4);
+        there.topic_sys_flag = 1;
+        let now = merged(&eight, Some(&there));
+        assert_eq!(
+            (now.write_queue_nums, now.perm, now.topic_sys_flag),
+            (8, 6, 1)
+        );
+        assert_eq!(merged(&TopicConfig::new("t", 2, 6), Some(&eight)), eight);
+    }
+
+    #[test]
+    fn only_topics_of_users_count() {
+        let system = BTreeSet::from(["broker-0".to_owned()]);
+        for (name, expected) in [
+            ("orders", true),
+            ("broker-0", false),
+            ("%RETRY%billing", false),
+            ("%DLQ%billing", false),
+            ("RMQ_SYS_TRANS_HALF_TOPIC", false),
+            ("größe", true),
+        ] {
+            assert_eq!(is_user_topic(name, &system), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Assembles tables that are read in pages (requests 21 and 201 of 5.x). No I/O.
+
+use std::collections::BTreeMap;
+
+use protocol::body::DataVersion;
+
+/// One page of a table, or the whole table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct TablePage<T> {
+    /// The table's version when the broker made the page.
+    pub(super) version: DataVersion,
+    /// Rows by name.
+    pub(super) rows: BTreeMap<String, T>,
+    /// Number of rows of the whole table; `None` if the broker has no paging, so that this page is the whole table.
+    pub(super) total: Option<usize>,
+}
+
+/// The pages that were read so far.
+#[derive(Debug)]
+pub(super) struct PageAssembler<T> {
+    version: Option<DataVersion>,
+    rows: BTreeMap<String, T>,
+    /// How often the table has changed during reading.
+    restarts: u32,
+}
+
+/// The next step after a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PagingStep {
+    /// Read the page that begins with this row.
+    From(usize),
+    /// The table is complete.
+    Done,
+    /// Give up, because the table changes faster than it can be read.
+    GiveUp,
+}
+
+/// After this many changes during reading, the caller has to try again later.
+const MAX_RESTARTS: u32 = 5;
+
+impl<T> Default for PageAssembler<T> {
+    fn default() -> Self {
+        Self {
+            version: None,
+            rows: BTreeMap::new(),
+            restarts: 0,
+        }
+    }
+}
+
+impl<T> PageAssembler<T> {
+    /// The version that the next page should have; `None` before the first page.
+    pub(super) fn version(&self) -> Option<&DataVersion> {
+        self.version.as_ref()
+    }
+
+    /// Adds a page.
+    pub(super) fn add(&mut self, page: TablePage<T>) -> PagingStep {
+        let whole = page.total.is_none();
+        let none_left = page.rows.is_empty();
+        if self.version.is_some_and(|version| version != page.version) {
+            self.version = None;
+            self.rows.clear();
+            self.restarts += 1;
+            if !whole {
+                return match self.restarts > MAX_RESTARTS {
+                    true => PagingStep::GiveUp,
+                    false => PagingStep::From(0),
+                };
+            }
+        }
+        self.version = Some(page.version);
+        self.rows.extend(page.rows);
+        if whole || none_left || page.total.is_some_and(|total| self.rows.len() >= total) {
+            return PagingStep::Done;
+        }
+        PagingStep::From(self.rows.len())
+    }
+
+    /// The rows so far.
+    pub(super) fn into_rows(self) -> (DataVersion, BTreeMap<String, T>) {
+        (self.version.unwrap_or_default(), self.rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(version: i64, names: &[&str], total: Option<usize>) -> TablePage<()> {
+        TablePage {
+            version: DataVersion {
+                counter: version,
+                ..DataVersion::default()
+            },
+            rows: names.iter().map(|n| (n.to_string(), ())).collect(),
+            total,
+        }
+    }
+
+    #[test]
+    fn a_master_without_pages_sends_everything_at_once() {
+        let mut pages = PageAssembler::default();
+        assert_eq!(pages.add(page(1, &["a", "b"], None)), PagingStep::Done);
+        assert_eq!(pages.into_rows().1.len(), 2);
+    }
+
+    #[test]
+    fn pages_are_put_together_and_read_again_when_the_table_changes_between_two() {
+        let mut pages = PageAssembler::default();
+        assert_eq!(
+            pages.add(page(1, &["a", "b"], Some(3))),
+            PagingStep::From(2)
+        );
+        assert_eq!(pages.add(page(2, &["c"], Some(3))), PagingStep::From(0));
+        assert_eq!(pages.version(), None);
+        assert_eq!(
+            pages.add(page(2, &["a", "c"], Some(3))),
+            PagingStep::From(2)
+        );
+        assert_eq!(pages.add(page(2, &["d"], Some(3))), PagingStep::Done);
+        let (version, rows) = pages.into_rows();
+        assert_eq!(version.counter, 2);
+        assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["a", "c", "d"]);
+    }
+
+    #[test]
+    fn pages_end_although_the_total_is_never_reached_or_the_table_never_rests() {
+        let mut pages = PageAssembler::default();
+        assert_eq!(pages.add(page(1, &["a"], Some(3))), PagingStep::From(1));
+        assert_eq!(pages.add(page(1, &[], Some(3))), PagingStep::Done);
+        let mut pages = PageAssembler::default();
+        let mut version = 0;
+        let end = loop {
+            version += 1;
+            match pages.add(page(version, &["a"], Some(2))) {
+                PagingStep::From(_) => assert!(version < 100),
+                end => break end,
+            }
+        };
+        assert_eq!(end, PagingStep::GiveUp);
+    }
+}

@@ -1,0 +1,157 @@
+//! The current roles of brokers: master or slave according to the name servers, leader or follower according to the
+//! members themselves, and how far each is behind.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::MASTER_ID;
+use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus};
+
+/// The current role of a broker in its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaRoleInfo {
+    /// `master` or `slave`; in a dledger group `leader`, `follower` or another state of a member.
+    pub role: &'static str,
+    /// The broker id in the name servers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker_id: Option<i64>,
+    /// The current election term, in a dledger group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub term: Option<i64>,
+    /// Bytes of its master's log that the broker does not have yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lag_bytes: Option<u64>,
+}
+
+/// Adds the reports of dledger members, and their lag as the leader reports it.
+pub fn apply_dledger_status(
+    found: &mut BTreeMap<String, ReplicaRoleInfo>,
+    said: &BTreeMap<String, DLedgerStatus>,
+) {
+    for (address, own) in said {
+        let of_group = said.values().filter(|other| other.group == own.group);
+        let leader = of_group
+            .filter(|other| other.state == DLedgerState::Leader)
+            .max_by_key(|other| other.term);
+        let seen = leader.and_then(|l| l.members.iter().find(|m| m.id == own.self_id));
+        let standing = found.entry(address.clone()).or_default();
+        standing.role = match own.state {
+            DLedgerState::Leader => "leader",
+            DLedgerState::Candidate => "candidate",
+            DLedgerState::Learner => "learner",
+            DLedgerState::Removed => "removed",
+            DLedgerState::Follower => "follower",
+            DLedgerState::Unknown => "unknown",
+        };
+        standing.term = Some(own.term);
+        standing.lag_bytes = seen
+            .filter(|_| own.state != DLedgerState::Leader)
+            .map(|m| u64::try_from(m.lag_bytes).unwrap_or(0));
+    }
+}
+
+/// `ends`: the end of each broker's log.
+pub fn combine(
+    table: &ClusterInfo,
+    ends: &BTreeMap<String, u64>,
+) -> BTreeMap<String, ReplicaRoleInfo> {
+    let mut found = BTreeMap::new();
+    for data in table.broker_addr_table.values() {
+        let master = data
+            .broker_addrs
+            .get(&MASTER_ID)
+            .and_then(|address| ends.get(address));
+        for (id, address) in &data.broker_addrs {
+            let slave = *id != MASTER_ID;
+            let behind = master
+                .zip(ends.get(address))
+                // The brokers are asked one after the other, so a slave may seem to be ahead.
+                .map(|(master, own)| master.saturating_sub(*own));
+            found.insert(
+                address.clone(),
+                ReplicaRoleInfo {
+                    role: if slave { "slave" } else { "master" },
+                    broker_id: Some(*id),
+                    term: None,
+                    lag_bytes: behind.filter(|_| slave),
+                },
+            );
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slave_is_behind_by_what_its_master_has_more() {
+        let table: ClusterInfo = serde_json::from_str(
+            r#"{"brokerAddrTable": {"b": {"brokerName": "b", "cluster": "c", "brokerAddrs": {"0": "m:1", "1": "s:1", "2": "t:1"}}}, "clusterAddrTable": {"c": ["b"]}}"#,
+        )
+        .unwrap();
+        let end = |address: &str, end: u64| (address.to_owned(), end);
+        let ends = BTreeMap::from([end("m:1", 1_000), end("s:1", 400)]);
+        let found = combine(&table, &ends);
+        let of = |address: &str| (found[address].role, found[address].lag_bytes);
+        assert_eq!(of("m:1"), ("master", None));
+        assert_eq!(of("s:1"), ("slave", Some(600)));
+        assert_eq!(of("t:1"), ("slave", None), "it did not answer");
+        let ahead = BTreeMap::from([end("m:1", 1_000), end("s:1", 1_001)]);
+        assert_eq!(combine(&table, &ahead)["s:1"].lag_bytes, Some(0));
+    }
+
+    #[test]
+    fn members_say_what_they_are_and_the_leader_how_far_they_are() {
+        use protocol::body::DLedgerMember;
+
+        let says = |id: &str, state: DLedgerState, term: i64, lags: &[(&str, i64)]| {
+            let status = DLedgerStatus {
+                group: "b".to_owned(),
+                self_id: id.to_owned(),
+                state,
+                term,
+                members: lags
+                    .iter()
+                    .map(|(id, lag)| DLedgerMember {
+                        id: (*id).to_owned(),
+                        lag_bytes: *lag,
+                        ..DLedgerMember::default()
+                    })
+                    .collect(),
+                ..DLedgerStatus::default()
+            };
+            (format!("{id}:1"), status)
+        };
+        // n0 was leader and has not noticed yet that it was replaced.
+        let said = BTreeMap::from([
+            says("n0", DLedgerState::Leader, 3, &[("n2", 9)]),
+            says("n1", DLedgerState::Leader, 4, &[("n0", 5), ("n2", 7)]),
+            says("n2", DLedgerState::Follower, 4, &[]),
+        ]);
+        let mut found = BTreeMap::from([(
+            "n1:1".to_owned(),
+            ReplicaRoleInfo {
+                role: "master",
+                broker_id: Some(0),
+                ..ReplicaRoleInfo::default()
+            },
+        )]);
+        apply_dledger_status(&mut found, &said);
+        let of = |address: &str| {
+            let standing = &found[address];
+            (
+                standing.role,
+                standing.broker_id,
+                standing.term,
+                standing.lag_bytes,
+            )
+        };
+        assert_eq!(of("n1:1"), ("leader", Some(0), Some(4), None));
+        assert_eq!(of("n2:1"), ("follower", None, Some(4), Some(7)));
+        assert_eq!(of("n0:1"), ("leader", None, Some(3), None));
+    }
+}

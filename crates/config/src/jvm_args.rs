@@ -1,0 +1,347 @@
+//! Reads command lines that were written for the start scripts of Apache's servers, for example in scripts, compose
+//! files and manifests.
+//!
+//! Apache's `mqnamesrv` and `mqbroker` are shell scripts that start a JVM, and both ignore arguments that are not
+//! options. So their command lines also start our servers, with a warning for each argument without effect. An unknown
+//! option is still an error, because it may be a misspelled `-c`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use crate::system_properties::{self, SystemProperties};
+
+/// The arguments for the program's own options, and warnings for the user.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LauncherArgs {
+    /// The program's name and its options.
+    pub args: Vec<OsString>,
+    /// A sentence for each argument without effect.
+    pub warnings: Vec<String>,
+    /// The `-D` options of the environment and of the command line, which wins.
+    pub properties: SystemProperties,
+    /// Whether upstream would run its proxy.
+    pub has_proxy: bool,
+    /// The file of that proxy, if an option names one.
+    pub proxy_config: Option<PathBuf>,
+}
+
+/// Options that are followed by a value.
+const FILE_OPTIONS: &[&str] = &["-c", "--configFile"];
+const ADDRESS_OPTIONS: &[&str] = &["-n", "--namesrvAddr"];
+/// Long options, which Apache's servers also accept with a single dash.
+const LONG: &[&str] = &[
+    "configFile",
+    "namesrvAddr",
+    "printConfigItem",
+    "printImportantConfig",
+    "help",
+];
+/// Options of Apache's proxy, which can run a broker, for the broker's file.
+const BROKER_CONFIG_OPTIONS: &[&str] = &["-bc", "--brokerConfigPath"];
+/// Options only for the proxy: its file, and its mode.
+const PROXY_OPTIONS: &[&str] = &["-pc", "--proxyConfigPath", "-pm", "--proxyMode"];
+const JVM_OPTION_PREFIXES: &[&str] = &["-X", "-D", "-javaagent", "-agent", "-ea", "-verbose"];
+const JVM_FLAGS: &[&str] = &["-server", "-client"];
+const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
+
+const NO_PROXY: &str = "the proxy is not served: clients with the gRPC protocol (port 8081) cannot connect, those with the remoting protocol can";
+
+/// Splits the arguments of a command line, beginning with the program's name. `variable` reads the environment.
+///
+/// # Errors
+///
+/// There are JVM options that cannot be read.
+pub fn read(
+    words: impl IntoIterator<Item = OsString>,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<LauncherArgs, system_properties::JvmOptionsError> {
+    let (properties, warnings) = SystemProperties::from_environment(&variable)?;
+    let mut line = LauncherArgs {
+        properties,
+        warnings,
+        ..LauncherArgs::default()
+    };
+    let mut words = words.into_iter();
+    line.args.extend(words.next());
+    let mut words = words
+        .flat_map(split_options)
+        .map(with_two_dashes)
+        .flat_map(split)
+        .peekable();
+    while let Some(word) = words.next() {
+        // Options are ASCII; the bytes of values are kept unchanged.
+        let text = word.to_string_lossy().into_owned();
+        let is = |options: &[&str]| options.contains(&text.as_str());
+        let begins = |options: &[&str]| options.iter().any(|option| text.starts_with(option));
+        if is(FILE_OPTIONS) || is(BROKER_CONFIG_OPTIONS) {
+            line.args.push("-c".into());
+            line.args
+                .extend(words.next().map(|file| path(file, &variable)));
+        } else if is(ADDRESS_OPTIONS) {
+            line.args.push(word);
+            line.args.extend(words.next().map(unquoted));
+        } else if text == "--enable-proxy" {
+            line.has_proxy = true;
+            line.warnings.push(format!("{text}: {NO_PROXY}"));
+        } else if is(PROXY_OPTIONS) {
+            let value = words.next().unwrap_or_default();
+            line.has_proxy = true;
+            if is(&["-pc", "--proxyConfigPath"]) {
+                line.proxy_config = Some(path(value.clone(), &variable).into());
+            }
+            let value = value.to_string_lossy();
+            line.warnings.push(format!("{text} {value}: {NO_PROXY}"));
+        } else if line.properties.add("command line", &text)? {
+            continue;
+        } else if begins(JVM_OPTION_PREFIXES) || is(JVM_FLAGS) || is(JVM_OPTIONS_WITH_VALUE) {
+            if is(JVM_OPTIONS_WITH_VALUE) {
+                words.next();
+            }
+            line.warnings.push(format!(
+                "{text} is an option for a JVM and has no effect here"
+            ));
+        } else if text.starts_with('-') && text.len() > 1 {
+            line.args.push(word);
+        } else if let Some((key, _)) = text.split_once('=').filter(|(key, _)| is_key(key)) {
+            line.warnings.push(format!(
+                "{text} is not an option and has no effect: write it into the file given with -c, or set {}",
+                crate::properties::environment_name(key)
+            ));
+        } else if !text.trim().is_empty() {
+            line.warnings
+                .push(format!("{text} is not an option and has no effect"));
+        }
+    }
+    Ok(line)
+}
+
+fn is_key(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric())
+}
+
+fn split_options(word: OsString) -> Vec<OsString> {
+    match word
+        .to_str()
+        .filter(|text| text.trim_start().starts_with('-'))
+    {
+        Some(text) => system_properties::split_options(text)
+            .into_iter()
+            .map(OsString::from)
+            .collect(),
+        None => vec![word],
+    }
+}
+
+/// Changes `-configFile` to `--configFile`; otherwise it would be read as `-c onfigFile`.
+fn with_two_dashes(word: OsString) -> OsString {
+    let is_long = word.to_str().is_some_and(|text| {
+        let name = text.strip_prefix('-').unwrap_or_default();
+        let end = name.find(|c: char| !c.is_ascii_alphabetic());
+        LONG.contains(&&name[..end.unwrap_or(name.len())])
+    });
+    if !is_long {
+        return word;
+    }
+    let mut long = OsString::from("-");
+    long.push(word);
+    long
+}
+
+/// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts split it, too.
+fn split(word: OsString) -> Vec<OsString> {
+    let parts = word.to_str().and_then(|text| {
+        let (option, value) = text
+            .split_once('=')
+            .filter(|(option, _)| PROXY_OPTIONS.contains(option))
+            .or_else(|| text.trim().split_once(char::is_whitespace))?;
+        let known = [
+            FILE_OPTIONS,
+            ADDRESS_OPTIONS,
+            BROKER_CONFIG_OPTIONS,
+            PROXY_OPTIONS,
+        ];
+        known
+            .concat()
+            .contains(&option)
+            .then(|| vec![option.into(), value.trim().into()])
+    });
+    parts.unwrap_or_else(|| vec![word])
+}
+
+/// Removes quotes that no shell has removed.
+fn unquoted(word: OsString) -> OsString {
+    let Some(text) = word.to_str().map(str::trim) else {
+        return word;
+    };
+    let inner = ['"', '\'']
+        .iter()
+        .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
+    inner.unwrap_or(text).trim().into()
+}
+
+/// The path of a file. `file://`, `~` and environment variables are replaced, if no shell has done that.
+fn path(word: OsString, variable: &impl Fn(&str) -> Option<String>) -> OsString {
+    let word = unquoted(word);
+    let Some(text) = word.to_str() else {
+        return word;
+    };
+    let text = text.strip_prefix("file://").unwrap_or(text);
+    let mut out = String::new();
+    let mut rest = text;
+    if let Some(home) = variable("HOME").filter(|_| text == "~" || text.starts_with("~/")) {
+        out.push_str(&home);
+        rest = &text[1..];
+    }
+    while let Some(at) = rest.find('$') {
+        out.push_str(&rest[..at]);
+        let from = &rest[at + 1..];
+        let (name, after) = match from.strip_prefix('{').and_then(|f| f.split_once('}')) {
+            Some(braced) => braced,
+            None => {
+                let end = from.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+                from.split_at(end.unwrap_or(from.len()))
+            }
+        };
+        match variable(name) {
+            Some(value) => out.push_str(&value),
+            // An unknown variable is kept, so that the user sees it in the error message.
+            None => out.push_str(&rest[at..rest.len() - after.len()]),
+        }
+        rest = after;
+    }
+    out.push_str(rest);
+    out.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_words(words: &[&str]) -> (Vec<String>, Vec<String>, Option<String>) {
+        let line = read(
+            ["mqbroker"].iter().chain(words).map(OsString::from),
+            |name| match name {
+                "HOME" => Some("/home/rocketmq".to_owned()),
+                "ROCKETMQ_HOME" => Some("/opt/rocketmq".to_owned()),
+                _ => None,
+            },
+        )
+        .unwrap();
+        let args = line.args[1..].iter();
+        let args = args.map(|a| a.to_str().unwrap().to_owned()).collect();
+        (
+            args,
+            line.warnings,
+            line.properties.variable("NAMESRV_ADDR"),
+        )
+    }
+
+    #[test]
+    fn start_lines_of_the_original_lose_what_has_no_effect() {
+        const FILE: &[&str] = &["-c", "b.conf"];
+        const BOTH: &[&str] = &["-n", "a:9876;b:9876", "-c", "b.conf"];
+        for (line, kept, warned) in [
+            (
+                &["-c", "b.conf", "autoCreateTopicEnable=true"][..],
+                FILE,
+                &["ROCKETMQ_AUTO_CREATE_TOPIC_ENABLE"][..],
+            ),
+            (&["-c", "b.conf", "&"], FILE, &["& is not an option"]),
+            (
+                &["-c", "b.conf", ">", "/tmp/log", "2>&1", "&"],
+                FILE,
+                &[">", "/tmp/log", "2>&1", "&"],
+            ),
+            (
+                &["sh", "mqbroker", "-n", "a:9876;b:9876", "-c", "b.conf"],
+                BOTH,
+                &["sh", "mqbroker"],
+            ),
+            (&["-n \"a:9876;b:9876\"", "-c b.conf"], BOTH, &[]),
+            (&["-configFile", "b.conf"], FILE, &[]),
+            (&["-configFile b.conf"], FILE, &[]),
+            (
+                &["-namesrvAddr=a:9876", "-printConfigItem"],
+                &["--namesrvAddr=a:9876", "--printConfigItem"],
+                &[],
+            ),
+            (&["-n", "'a:9876;b:9876'", "-c", "\"b.conf\""], BOTH, &[]),
+            (
+                &["--enable-proxy", "-c", "b.conf"],
+                FILE,
+                &["proxy is not served"],
+            ),
+            (
+                &["-pc", "rmq-proxy.json", "-pm", "local", "-bc", "b.conf"],
+                FILE,
+                &["-pc rmq-proxy.json: the proxy", "-pm local"],
+            ),
+            (
+                &[
+                    "-server",
+                    "-Xms512m",
+                    "-XX:+UseG1GC",
+                    "-cp",
+                    "lib/*",
+                    "-c",
+                    "b.conf",
+                ],
+                FILE,
+                &["-server", "-Xms512m", "-XX:+UseG1GC", "-cp"],
+            ),
+            (&["-c", "b.conf", ""], FILE, &[]),
+        ] {
+            let (args, warnings, _) = read_words(line);
+            assert_eq!(args, kept, "{line:?}");
+            assert_eq!(warnings.len(), warned.len(), "{line:?}: {warnings:?}");
+            for (warning, part) in warnings.iter().zip(warned) {
+                assert!(warning.contains(part), "{line:?}: {warning}");
+            }
+        }
+        let (_, _, namesrv) = read_words(&["-Drocketmq.namesrv.addr=a:9876"]);
+        assert_eq!(namesrv.as_deref(), Some("a:9876"));
+        let words = ["mqbroker", "-Dother=1 -Dtls.server.mode=enforcing"].map(OsString::from);
+        let line = read(words, |_| None).unwrap();
+        let mode = ("tls.server.mode".to_owned(), "enforcing".to_owned());
+        assert_eq!(
+            (line.properties.tls(), line.warnings.len()),
+            (vec![mode], 1)
+        );
+    }
+
+    #[test]
+    fn options_go_on_as_they_are_known_or_not() {
+        let words = [
+            "-p",
+            "-m",
+            "--strict",
+            "--confgFile",
+            "-cb.conf",
+            "--configFile=b.conf",
+        ];
+        let (args, warnings, _) = read_words(&words);
+        assert_eq!(args, words);
+        assert!(warnings.is_empty());
+    }
+
+    #[test]
+    fn paths_that_no_shell_has_seen() {
+        for (written, read) in [
+            ("file:///etc/broker.conf", "/etc/broker.conf"),
+            ("~/broker.conf", "/home/rocketmq/broker.conf"),
+            (
+                "$ROCKETMQ_HOME/conf/broker.conf",
+                "/opt/rocketmq/conf/broker.conf",
+            ),
+            (
+                "${ROCKETMQ_HOME}/conf/b$.conf",
+                "/opt/rocketmq/conf/b$.conf",
+            ),
+            ("$UNSET/broker.conf", "$UNSET/broker.conf"),
+            ("${UNSET}/${open", "${UNSET}/${open"),
+            ("a~/b.conf", "a~/b.conf"),
+        ] {
+            assert_eq!(read_words(&["-c", written]).0, ["-c", read]);
+        }
+    }
+}

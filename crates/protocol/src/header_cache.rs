@@ -1,0 +1,395 @@
+//! Remembers the last headers of a connection. A client repeats most of its header in each request, and comparing costs
+//! a tenth of parsing.
+//!
+//! If a JSON header has the same length as a remembered one, and differs only inside ext values and in the digits of
+//! the opaque, then all fields are at the same positions.
+
+use std::num::NonZeroU32;
+
+use super::header_view::{HeaderIndex, HeaderView, is_quoted};
+use super::send_cache::CachedSendHeader;
+use super::{DecodeError, SerializeType};
+
+/// Number of remembered headers, each with another length, because the length of values changes from time to time.
+const CACHE_CAPACITY: usize = 4;
+/// Longer headers are not remembered, to save memory for idle connections.
+const MAX_CACHED_HEADER_LEN: usize = 1024;
+/// A number with this many digits always fits into an `i32`.
+const MAX_DIGITS: usize = 9;
+/// Most sends that are parsed before another one is learned.
+const MAX_RELEARN_INTERVAL: u32 = 1024;
+
+/// The last headers of one connection.
+#[derive(Debug, Default)]
+pub struct HeaderCache {
+    known: [CachedHeader; CACHE_CAPACITY],
+    /// Positions of the fields in the last parsed header.
+    index: HeaderIndex,
+    /// How many sends were learned.
+    learned: u32,
+}
+
+/// A parsed header, and which bytes of it may change.
+#[derive(Debug, Default)]
+struct CachedHeader {
+    /// Empty until the same length occurs twice, because many connections send only one request.
+    header: Vec<u8>,
+    /// 0xFF for each byte that must be equal, 0 for the others.
+    fixed: Vec<u8>,
+    index: HeaderIndex,
+    /// The parts that do not change.
+    view: Option<HeaderView<'static>>,
+    /// Length of the last header that was parsed and not remembered.
+    missed: usize,
+    /// `header`, if it is a send.
+    send: Option<Box<CachedSendHeader>>,
+    /// Sends in a row that have the structure of `header` but do not repeat it, and how many of them are tolerated.
+    strays: u32,
+    patience: u32,
+}
+
+impl HeaderCache {
+    /// Returns the same as [`HeaderView::parse_dialect`].
+    pub fn parse<'a>(
+        &'a mut self,
+        serialize_type: SerializeType,
+        header: &'a [u8],
+        strict: &'a mut Vec<u8>,
+    ) -> Result<HeaderView<'a>, DecodeError> {
+        if serialize_type != SerializeType::Json {
+            return HeaderView::parse_dialect(serialize_type, header, strict);
+        }
+        let slot = header.len() % CACHE_CAPACITY;
+        let known = &mut self.known[slot];
+        let numbers = known
+            .send
+            .as_ref()
+            .and_then(|send| send.numbers(&known.header, header));
+        if let Some(numbers) = numbers
+            && let Some(view) = known.view_with_opaque(header)
+        {
+            (known.missed, known.strays) = (0, 0);
+            let mut view = view.indexed(header, &known.index);
+            view.repetition = known
+                .send
+                .as_ref()
+                .map(|send| send.repeated(header, numbers));
+            return Ok(view);
+        }
+        if let Some(view) = known.view_of(header) {
+            known.missed = 0;
+            if known.should_relearn() {
+                let layout = next_layout(&mut self.learned, slot);
+                known.learn(header, &view.indexed(header, &known.index.clone()), layout);
+            }
+            return Ok(view.indexed(header, &known.index));
+        }
+        let Ok(view) = HeaderView::parse_json(header, &mut self.index) else {
+            return HeaderView::parse_dialect(serialize_type, header, strict);
+        };
+        if header.len() <= MAX_CACHED_HEADER_LEN {
+            if known.missed == header.len() {
+                known.remember(header, &view, &self.index);
+                let layout = next_layout(&mut self.learned, slot);
+                known.learn(header, &view, layout);
+            }
+            known.missed = header.len();
+        }
+        Ok(view.indexed(header, &self.index))
+    }
+}
+
+/// A number for the properties of a send. Of those that are remembered at the same time, each has another remainder by
+/// [`CACHE_CAPACITY`].
+fn next_layout(learned: &mut u32, slot: usize) -> Option<NonZeroU32> {
+    *learned = learned.wrapping_add(1);
+    NonZeroU32::new(learned.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
+}
+
+impl CachedHeader {
+    /// Whether a header that has the structure of the known send, but does not repeat it, should take its place. A client whose
+    /// sends always differ is asked less and less often.
+    fn should_relearn(&mut self) -> bool {
+        if self.send.is_none() {
+            return false;
+        }
+        self.strays += 1;
+        if self.strays <= self.patience {
+            return false;
+        }
+        self.strays = 0;
+        self.patience = (2 * self.patience).min(MAX_RELEARN_INTERVAL);
+        true
+    }
+
+    /// Learns a send with the structure of the remembered header. It takes its place.
+    fn learn(&mut self, header: &[u8], view: &HeaderView<'_>, layout: Option<NonZeroU32>) {
+        self.send = None;
+        let (Some(layout), Some(fields)) = (layout, self.index.fields()) else {
+            return;
+        };
+        if self.header.len() == header.len() {
+            let send = CachedSendHeader::learn(header, view, self.index.opaque, fields, layout);
+            self.send = send.map(Box::new);
+            self.header.copy_from_slice(header);
+        }
+    }
+
+    /// The view of a header with the same structure, without its ext fields.
+    fn view_of(&self, header: &[u8]) -> Option<HeaderView<'static>> {
+        if header.len() != self.header.len() {
+            return None;
+        }
+        // There is no branch, so that the compiler can compare many bytes at a time. A new quote or backslash would
+        // change where a text ends, so it counts as a difference.
+        let bytes = header.iter().zip(&self.header).zip(&self.fixed);
+        let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
+            let ends_text = if new == b'"' || new == b'\\' { 0xFF } else { 0 };
+            changed | (new ^ old) & (fixed | ends_text)
+        });
+        if changed != 0 {
+            return None;
+        }
+        self.view_with_opaque(header)
+    }
+
+    /// The remembered view with the number of this request.
+    fn view_with_opaque(&self, header: &[u8]) -> Option<HeaderView<'static>> {
+        let mut opaque = 0;
+        for byte in &header[self.index.opaque.range()] {
+            let digit = byte.wrapping_sub(b'0');
+            if digit > 9 {
+                return None;
+            }
+            opaque = opaque * 10 + i32::from(digit);
+        }
+        let mut view = self.view?;
+        view.opaque = opaque;
+        Some(view)
+    }
+
+    fn remember(&mut self, header: &[u8], view: &HeaderView<'_>, index: &HeaderIndex) {
+        *self = Self {
+            patience: 1,
+            ..Self::default()
+        };
+        let opaque = &header[index.opaque.range()];
+        let (Some(view), Some(fields)) = (view.without_ext(), index.fields()) else {
+            return;
+        };
+        if !(1..=MAX_DIGITS).contains(&opaque.len()) || !opaque.iter().all(u8::is_ascii_digit) {
+            return;
+        }
+        self.fixed = vec![0xFF; header.len()];
+        self.fixed[index.opaque.range()].fill(0);
+        for &[_, value] in fields {
+            // A number or boolean without quotes ends where its digits or letters end.
+            if is_quoted(header, value) {
+                for at in value.range() {
+                    self.fixed[at] = if matches!(header[at], b'"' | b'\\') {
+                        0xFF
+                    } else {
+                        0
+                    };
+                }
+            }
+        }
+        (self.header, self.index, self.view) = (header.to_vec(), *index, Some(view));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RemotingCommand;
+    use crate::send::SendHeader;
+    use bytes::Bytes;
+
+    const JSON: SerializeType = SerializeType::Json;
+
+    fn command(view: &HeaderView<'_>) -> RemotingCommand {
+        RemotingCommand::from_view(view, JSON, Bytes::new())
+    }
+
+    fn send(opaque: &str, queue: &str, properties: &str) -> String {
+        format!(
+            r#"{{"code":310,"extFields":{{"b":"topic","e":"{queue}","i":"{properties}","m":false}},"flag":0,"language":"JAVA","opaque":{opaque},"version":409}}"#
+        )
+    }
+
+    fn read_alone(header: &str) -> Result<RemotingCommand, DecodeError> {
+        let mut strict = Vec::new();
+        let read = HeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
+        read.map(|view| command(&view))
+    }
+
+    /// Parses two headers on one connection. Returns the result for the second, and whether it was remembered.
+    fn read_after(first: &str, second: &str) -> (Result<RemotingCommand, DecodeError>, bool) {
+        let mut memory = HeaderCache::default();
+        let mut strict = Vec::new();
+        for _ in 0..2 {
+            let known = memory.parse(JSON, first.as_bytes(), &mut strict);
+            known.unwrap();
+        }
+        let repeated = memory.known[second.len() % CACHE_CAPACITY].view_of(second.as_bytes());
+        let read = memory.parse(JSON, second.as_bytes(), &mut strict);
+        (read.map(|view| command(&view)), repeated.is_some())
+    }
+
+    #[test]
+    fn a_header_with_other_values_is_compared_and_any_other_is_read() {
+        let first = send("1000001", "3", r"KEY\u0001abc\u0002");
+        for (second, repeated) in [
+            (first.clone(), true),
+            (send("1000002", "0", r"KEY\u0001xyz\u0002"), true),
+            (send("1000002", "0", r"KEY\u0002xyz\u0001"), true),
+            // The number of digits differs, in the whole header or only in parts.
+            (send("10000020", "0", r"KEY\u0001xyz\u0002"), false),
+            (send("100000", "10", r"KEY\u0001xyz\u0002"), false),
+            (send("-100001", "0", r"KEY\u0001xyz\u0002"), false),
+            // The length is equal, but a text ends at another position or has other escapes.
+            (send("1000002", "0", r"KEY\u0001x\tz\u002"), false),
+            (send("1000002", "0", r#"KEY\u0001","q":"1"#), false),
+            (first.replace("310", "320"), false),
+            (first.replace("false", "true "), false),
+            (first.replace(r#""b""#, r#""c""#), false),
+        ] {
+            assert_eq!(
+                read_after(&first, &second),
+                (read_alone(&second), repeated),
+                "{second}"
+            );
+        }
+    }
+
+    #[test]
+    fn who_asks_once_leaves_nothing_behind() {
+        let mut memory = HeaderCache::default();
+        let mut strict = Vec::new();
+        for digits in 1..9 {
+            let header = send(&"7".repeat(digits), "0", "");
+            let read = memory.parse(JSON, header.as_bytes(), &mut strict);
+            read.unwrap();
+        }
+        assert!(memory.known.iter().all(|known| known.header.is_empty()));
+    }
+
+    /// Everything that the broker reads of a send.
+    fn sent(view: &HeaderView<'_>) -> String {
+        let send = match SendHeader::parse(view) {
+            Ok(send) => send,
+            Err(error) => return error.to_string(),
+        };
+        let mut properties = Vec::new();
+        send.append_properties(&mut properties);
+        let header = SendHeader {
+            repetition: None,
+            ..send
+        };
+        format!("{header:?} {:?}", String::from_utf8(properties).unwrap())
+    }
+
+    /// Parses a header on a connection that has learned others. Returns what is read of it, and the number of its properties.
+    fn repeat(first: &[String], second: &str) -> (String, Option<NonZeroU32>) {
+        let mut memory = HeaderCache::default();
+        let mut strict = Vec::new();
+        for header in first {
+            let known = memory.parse(JSON, header.as_bytes(), &mut strict);
+            known.unwrap();
+        }
+        let view = memory.parse(JSON, second.as_bytes(), &mut strict);
+        let Ok(view) = view else {
+            return ("no header".to_owned(), None);
+        };
+        let layout = view
+            .repetition
+            .map(|r| r.append_properties(&mut Vec::new()));
+        (sent(&view), layout)
+    }
+
+    fn sent_alone(header: &str) -> String {
+        let mut strict = Vec::new();
+        let view = HeaderView::parse_dialect(JSON, header.as_bytes(), &mut strict);
+        view.map_or("no header".to_owned(), |view| sent(&view))
+    }
+
+    /// A send as Java producers write it, with a signature.
+    fn whole(opaque: u32, queue: u32, time: u64, wait: bool, key: &str, signature: &str) -> String {
+        format!(
+            r#"{{"code":310,"extFields":{{"a":"group","b":"topic","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{time}","h":"0","i":"KEYS\u0001o-{key}\u0002UNIQ_KEY\u0001{key}\u0002WAIT\u0001{wait}\u0002own\u0001caf\u00e9 \t\u0002TAGS\u0001A","j":"0","k":"false","m":"false","Signature":"{signature}"}},"flag":0,"language":"JAVA","opaque":{opaque},"serializeTypeCurrentRPC":"JSON","version":409}}"#
+        )
+    }
+
+    #[test]
+    fn a_repeated_send_is_not_parsed_again() {
+        let first = whole(1001, 3, 1_700_000_000_001, true, "7F01", "c2ln");
+        let again = whole(1002, 0, 1_700_000_000_999, true, "7F02", "/+=x");
+        for (learned, second, repeats) in [
+            (vec![&first, &first], &again, true),
+            // Other values are parsed, and learned when they come again.
+            (
+                vec![&first, &first],
+                &again.replace("topic", "other"),
+                false,
+            ),
+            (vec![&first, &first], &again.replace("WAIT", "wait"), false),
+            (
+                vec![&first, &first],
+                &again.replace("7F02", "7\u{2}02"),
+                false,
+            ),
+            (vec![&first, &first], &again.replace("7F02", "7é2"), false),
+            (
+                vec![
+                    &first,
+                    &first,
+                    &again.replace("topic", "other"),
+                    &again.replace("topic", "other"),
+                ],
+                &again.replace("topic", "other"),
+                true,
+            ),
+        ] {
+            let learned: Vec<String> = learned.into_iter().cloned().collect();
+            let (read, layout) = repeat(&learned, second);
+            assert_eq!(read, sent_alone(second));
+            assert_eq!(layout.is_some(), repeats, "{second}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_changed_header_reads_as_if_it_were_the_first(
+            changes in proptest::collection::vec((proptest::num::usize::ANY, proptest::sample::select(&b"\"\\u01,:{} ax9"[..])), 0..4),
+        ) {
+            let first = send("1000001", "3", r"KEY\u0001abc\u0002");
+            let mut second = first.clone().into_bytes();
+            for (at, byte) in changes {
+                let at = at % second.len();
+                second[at] = byte;
+            }
+            let second = String::from_utf8(second).unwrap();
+            proptest::prop_assert_eq!(read_after(&first, &second).0, read_alone(&second));
+        }
+
+        #[test]
+        fn a_changed_send_reads_as_if_it_were_the_first(
+            changes in proptest::collection::vec((proptest::num::usize::ANY, proptest::sample::select(&b"\"\\u01,:{} -ax9\x01\x02\x1f"[..])), 0..4),
+            queue in 0u32..9, time in 1_700_000_000_000u64..1_800_000_000_000, key in "[0-9A-F]{4}",
+        ) {
+            let first = whole(1001, 3, 1_700_000_000_001, true, "7F01", "c2ln");
+            let mut second = whole(1002, queue, time, true, &key, "abcd").into_bytes();
+            for (at, byte) in changes {
+                let at = at % second.len();
+                second[at] = byte;
+            }
+            let second = String::from_utf8(second).unwrap();
+            // Both as the second one and as one that is learned itself.
+            for learned in [vec![first.clone(); 2], vec![first.clone(), first, second.clone(), second.clone()]] {
+                if learned.iter().all(|header| sent_alone(header) != "no header") {
+                    proptest::prop_assert_eq!(repeat(&learned, &second).0, sent_alone(&second));
+                }
+            }
+        }
+    }
+}

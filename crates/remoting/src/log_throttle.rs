@@ -1,0 +1,85 @@
+//! Limits log lines about something that fails repeatedly: one at once, then one from time to time, and one when it
+//! works again. After each attempt the caller asks [`LogThrottle`] whether to log.
+
+use std::time::{Duration, Instant};
+
+/// The same reason is logged again after this time.
+pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Another reason is logged at once, but at least this long after the last line, because two reasons may alternate.
+pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The state of one thing that is tried again and again.
+#[derive(Clone, Debug, Default)]
+pub struct LogThrottle(Option<FailureStreak>);
+
+#[derive(Clone, Debug)]
+struct FailureStreak {
+    since: Instant,
+    told: Instant,
+    reason: String,
+}
+
+impl LogThrottle {
+    /// Notes a failed attempt. Returns whether it should be logged now.
+    pub fn record_failure(&mut self, now: Instant, reason: &str) -> bool {
+        let Some(failing) = &mut self.0 else {
+            self.0 = Some(FailureStreak {
+                since: now,
+                told: now,
+                reason: reason.to_owned(),
+            });
+            return true;
+        };
+        let silent = now.saturating_duration_since(failing.told);
+        let due =
+            silent >= REPEAT_INTERVAL || (failing.reason != reason && silent >= MIN_LOG_INTERVAL);
+        if due {
+            failing.told = now;
+            reason.clone_into(&mut failing.reason);
+        }
+        due
+    }
+
+    /// Notes a successful attempt. Returns the length of the outage if its beginning was logged.
+    pub fn record_success(&mut self, now: Instant) -> Option<Duration> {
+        let failing = self.0.take()?;
+        Some(now.saturating_duration_since(failing.since))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_told_at_once_then_now_and_then_and_its_end_once() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut outage = LogThrottle::default();
+        assert_eq!(outage.record_success(at(0)), None, "it never failed");
+        let told: Vec<u64> = (1..=130)
+            .filter(|s| outage.record_failure(at(*s), "refused"))
+            .collect();
+        assert_eq!(told, [1, 61, 121]);
+        assert_eq!(
+            outage.record_success(at(131)),
+            Some(Duration::from_secs(130))
+        );
+        assert_eq!(outage.record_success(at(132)), None);
+        assert!(outage.record_failure(at(133), "refused"), "anew");
+    }
+
+    #[test]
+    fn another_reason_is_told_soon_but_two_that_take_turns_fill_no_log() {
+        let start = Instant::now();
+        let mut outage = LogThrottle::default();
+        let told = (0..60)
+            .filter(|s| {
+                let reason = ["refused", "unknown host"][usize::from(s % 2 == 1)];
+                outage.record_failure(start + Duration::from_secs(*s), reason)
+            })
+            .count();
+        assert!((2..=7).contains(&told), "{told}");
+    }
+}

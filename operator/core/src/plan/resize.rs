@@ -1,0 +1,269 @@
+//! Changes the size of groups step by step, and the members of dledger groups.
+//!
+//! New slaves are added at once. Slaves are removed one by one, when the master runs with the current settings and the
+//! remaining slaves have caught up.
+//!
+//! Members of a dledger group are added and removed one at a time, because each change changes what a majority is. A
+//! new member is started, then added to the group, and it must catch up before the next change. Before a member is
+//! stopped, it transfers its leadership and the leader removes it from the group. A member that lost its volume stays a
+//! member; it catches up by itself.
+
+use super::group::{BrokerGroupState, RaftGroupState, describe_lag};
+use super::update::build_effective;
+use super::{
+    MembershipChange, MembershipStep, ObservedCluster, RejectedChange, outdated, target_revision,
+};
+use crate::api::ClusterMode;
+use crate::build::{names, raft_address};
+use crate::validate::ValidatedCluster;
+
+/// The decisions about sizes.
+#[derive(Default)]
+pub(super) struct ResizePlan {
+    pub(super) step: Option<MembershipStep>,
+    pub(super) waiting: Option<String>,
+    pub(super) refusals: Vec<RejectedChange>,
+}
+
+/// Decides how many brokers every group has for now, and stores that in `cluster`.
+pub(super) fn plan_resize(
+    cluster: &mut ValidatedCluster,
+    observed: &ObservedCluster,
+) -> ResizePlan {
+    let mut staged = ResizePlan::default();
+    let wanted = cluster.broker.replicas_per_group;
+    for group in 0..cluster.broker.groups {
+        let Some(live) = observed.replicas_of(&names::broker_group(&cluster.name, group)) else {
+            continue;
+        };
+        cluster.broker.staged.insert(group, live);
+        let elects = cluster.mode == ClusterMode::DLedger;
+        let size = if !elects && wanted >= live {
+            wanted
+        } else if let Some(pod) = surplus_pod(cluster, observed, group, live) {
+            if live != wanted {
+                wait(&mut staged, format!("{pod} is being removed"));
+            }
+            live
+        } else {
+            let sizing = GroupResizer {
+                cluster,
+                observed,
+                seen: BrokerGroupState::observe(cluster, observed, group),
+                live,
+            };
+            if elects {
+                sizing.members(&mut staged)
+            } else {
+                sizing.scale_in_slaves(&mut staged)
+            }
+        };
+        if size == wanted {
+            cluster.broker.staged.remove(&group);
+        } else {
+            cluster.broker.staged.insert(group, size);
+        }
+    }
+    staged
+}
+
+fn wait(staged: &mut ResizePlan, why: String) {
+    staged.waiting.get_or_insert(why);
+}
+
+/// The pod that a StatefulSet no longer wants, while it still exists.
+fn surplus_pod(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+    group: i32,
+    live: i32,
+) -> Option<String> {
+    (live..=crate::api::MAX_REPLICAS_PER_GROUP)
+        .map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
+        .find(|pod| observed.pod(pod).is_some())
+}
+
+/// A group that has not yet the requested size, or a dledger group.
+struct GroupResizer<'a> {
+    cluster: &'a ValidatedCluster,
+    observed: &'a ObservedCluster,
+    seen: BrokerGroupState,
+    /// The number of pods that should exist now.
+    live: i32,
+}
+
+impl GroupResizer<'_> {
+    fn pod(&self, ordinal: i32) -> String {
+        names::broker_pod(&self.cluster.name, self.seen.group, ordinal)
+    }
+
+    /// Removes one slave if it is not needed any more. Returns the number of pods that should exist now.
+    fn scale_in_slaves(&self, staged: &mut ResizePlan) -> i32 {
+        match self.slave_removal_blocker() {
+            Some(why) => {
+                wait(
+                    staged,
+                    format!("{} goes when {why}", self.pod(self.live - 1)),
+                );
+                self.live
+            }
+            None => self.live - 1,
+        }
+    }
+
+    /// Why the last slave is still needed, if it is.
+    fn slave_removal_blocker(&self) -> Option<String> {
+        let set = names::broker_group(&self.cluster.name, self.seen.group);
+        let master = self.pod(0);
+        let (Some(pod), Some(revision)) = (
+            self.observed.pod(&master).filter(|pod| !pod.terminating),
+            target_revision(self.observed.stateful_set(&set)),
+        ) else {
+            return Some(format!("{master} is there"));
+        };
+        // While the master still waits for a copy of each message, its last slave must stay.
+        let (objects, _) = build_effective(self.cluster, self.observed);
+        if pod.server.is_none() || outdated(&objects, pod, &revision).is_some() {
+            return Some(format!("{master} runs with its new settings"));
+        }
+        let mut slaves_that_stay = self.seen.brokers.iter();
+        let behind = slaves_that_stay
+            .find(|b| b.ordinal > 0 && b.ordinal < self.live - 1 && b.in_sync != Some(true))?;
+        Some(format!("{} has caught up", behind.pod))
+    }
+
+    /// Takes one step towards the requested members. Returns the number of pods that should exist now.
+    fn members(&self, staged: &mut ResizePlan) -> i32 {
+        let (seen, live) = (&self.seen, self.live);
+        let wanted = self.cluster.broker.replicas_per_group;
+        let Some(elected) = &seen.elected else {
+            if live != wanted {
+                wait(
+                    staged,
+                    format!("{} changes its size when it has a leader", seen.name),
+                );
+            }
+            return live;
+        };
+        if staged.step.is_some() {
+            return live;
+        }
+        let step = |change: MembershipChange, why: String| {
+            seen.master.clone().map(|leader| MembershipStep {
+                group: seen.name.clone(),
+                leader,
+                change,
+                why,
+            })
+        };
+        // The pods that should be members. The pod that will be removed stays a member until the leader has removed it.
+        let stays = live.min(wanted.max(live - 1));
+        for ordinal in 0..stays {
+            let id = names::member_id(ordinal);
+            let Some(broker) = seen.broker(ordinal) else {
+                continue;
+            };
+            let is_member = elected.members.contains(&id);
+            let answers = self
+                .observed
+                .pod(&broker.pod)
+                .is_some_and(|pod| pod.server.is_some() && !pod.terminating);
+            if !is_member && answers {
+                staged.step = step(
+                    MembershipChange::Add {
+                        address: raft_address(self.cluster, seen.group, ordinal),
+                        id,
+                    },
+                    format!("{} joins", broker.pod),
+                );
+                return live;
+            }
+            // A new member is added only when all others are healthy.
+            if live < wanted && broker.in_sync != Some(true) {
+                let how = broker.lag_bytes.map_or_else(
+                    || "is a member".to_owned(),
+                    |lag| format!("has caught up, it is {}", describe_lag(lag)),
+                );
+                wait(
+                    staged,
+                    format!("{} grows further when {} {how}", seen.name, broker.pod),
+                );
+                return live;
+            }
+            if live != wanted && broker.voter != Some(true) {
+                wait(
+                    staged,
+                    format!("{} changes further when {} votes", seen.name, broker.pod),
+                );
+                return live;
+            }
+        }
+        let fenced = |id: &String| {
+            let pod = names::member_ordinal(id).map(|ordinal| self.pod(ordinal));
+            pod.is_some_and(|pod| self.cluster.broker.fenced.contains(&pod))
+        };
+        if fenced(&elected.leader_id)
+            && let Some(heir) = elected.active.iter().find(|id| !fenced(id))
+        {
+            staged.step = step(
+                MembershipChange::Transfer { to: heir.clone() },
+                format!("{} is fenced", elected.leader_id),
+            );
+            return live;
+        }
+        // Members without a pod, left by an interrupted removal.
+        let stray = elected
+            .members
+            .iter()
+            .find(|id| names::member_ordinal(id).is_none_or(|ordinal| ordinal >= live));
+        let goes = match stray {
+            Some(id) => Some(id.clone()),
+            None if live > wanted => {
+                Some(names::member_id(live - 1)).filter(|id| elected.members.contains(id))
+            }
+            None => None,
+        };
+        if let Some(id) = goes {
+            if let Some(refusal) = quorum_violation(&seen.name, elected, &id) {
+                staged.refusals.push(refusal);
+            } else if elected.leader_id == id {
+                let heir = elected
+                    .active
+                    .iter()
+                    .find(|voter| **voter != id)
+                    .cloned()
+                    .unwrap_or_default();
+                staged.step = step(
+                    MembershipChange::Transfer { to: heir },
+                    format!("{id} of {} is the leader and will be removed", seen.name),
+                );
+            } else {
+                staged.step = step(
+                    MembershipChange::Remove { id: id.clone() },
+                    format!("{wanted} members are asked for"),
+                );
+            }
+            return live;
+        }
+        match live.cmp(&wanted) {
+            std::cmp::Ordering::Less => live + 1,
+            std::cmp::Ordering::Greater => live - 1,
+            std::cmp::Ordering::Equal => live,
+        }
+    }
+}
+
+/// Why a member cannot be removed: too few of the others are up and caught up.
+fn quorum_violation(name: &str, elected: &RaftGroupState, id: &str) -> Option<RejectedChange> {
+    let (left, needed) = elected.quorum_after_removal(id);
+    (left < needed).then(|| RejectedChange {
+        reason: QUORUM_AT_RISK,
+        message: format!(
+            "{id} of {name} is not removed: {left} of the {} other members are up and caught up, and {needed} are needed",
+            elected.voters.iter().filter(|voter| *voter != id).count()
+        ),
+    })
+}
+
+/// Reason of a condition: a step would leave a dledger group without a majority.
+pub const QUORUM_AT_RISK: &str = "QuorumAtRisk";

@@ -1,0 +1,667 @@
+//! Reads everything that decisions need: the cluster's objects in Kubernetes, and the reports of the processes in its
+//! pods.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::io::BufReader;
+use std::sync::Arc;
+
+use flate2::Compression;
+use flate2::read::ZlibDecoder;
+use flate2::write::ZlibEncoder;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Pod, Service, ServiceAccount};
+use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kube::api::ListParams;
+use kube::core::NamespaceResourceScope;
+use kube::{Api, Resource, ResourceExt};
+use operator_core::access::{self, ExternalAddresses};
+use operator_core::api::ClusterMode;
+use operator_core::build::{
+    ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, BACKUP_PORT, BROKER_PORT,
+    ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY,
+    NAME_SERVER_PORT, configured_role, enforces_auth, names, password_rotation_of, tls_of,
+};
+use operator_core::plan::scaling::required_reports;
+use operator_core::plan::{
+    ObservedCluster, ObservedConsole, ObservedPod, RestartRequest, desired_pods, recorded_keys,
+};
+use operator_core::status::host_port;
+use operator_core::validate::ValidatedCluster;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::strip_managed_fields;
+use crate::context::ReconcileContext;
+use crate::error::{Error, KubeResultExt};
+use crate::inspect::{
+    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, ReplicationQuery,
+};
+
+/// What was read, as decisions need it.
+pub(crate) struct ClusterSnapshot {
+    pub(super) observed: ObservedCluster,
+    /// The way to the cluster's servers.
+    pub(super) servers: Arc<dyn ClusterAdmin>,
+    pub(super) service_accounts: OwnedObjects,
+    pub(super) config_maps: OwnedObjects,
+    pub(super) services: OwnedObjects,
+    pub(super) pod_disruption_budgets: OwnedObjects,
+    pub(super) network_policies: OwnedObjects,
+    pub(super) stateful_sets: OwnedObjects,
+    pub(super) deployments: OwnedObjects,
+    pub(super) ingresses: OwnedObjects,
+}
+
+/// Objects of one kind that belong to exactly this RocketCluster, by name.
+pub(super) type OwnedObjects = BTreeMap<String, ObjectMeta>;
+
+/// A pod may be without a node for this long before it counts as failing, because a new node may appear.
+const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
+
+/// The objects of a cluster as they were read.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LiveObjects {
+    service_accounts: OwnedObjects,
+    config_maps: Vec<ConfigMap>,
+    pod_disruption_budgets: OwnedObjects,
+    network_policies: OwnedObjects,
+    services: Vec<Service>,
+    stateful_sets: Vec<StatefulSet>,
+    deployments: Vec<Deployment>,
+    ingresses: OwnedObjects,
+    pods: Vec<Pod>,
+}
+
+/// The same in a tenth of the memory, for clusters that nobody changes.
+#[derive(Clone)]
+pub(crate) struct PackedSnapshot {
+    /// JSON in zlib's format.
+    objects: Arc<[u8]>,
+    servers: Arc<dyn ClusterAdmin>,
+    pub(super) events: BTreeMap<String, String>,
+}
+
+impl PackedSnapshot {
+    pub(super) fn new(objects: Arc<[u8]>, servers: &Arc<dyn ClusterAdmin>) -> Self {
+        Self {
+            objects,
+            servers: Arc::clone(servers),
+            events: BTreeMap::new(),
+        }
+    }
+
+    /// `None` if it cannot be read, which leads to a new read of the objects.
+    pub(super) fn unpack(&self, cluster: &ValidatedCluster) -> Option<ClusterSnapshot> {
+        let read: LiveObjects =
+            serde_json::from_reader(BufReader::new(ZlibDecoder::new(&*self.objects))).ok()?;
+        let mut seen = read.into_snapshot(cluster, &self.servers);
+        seen.observed.events.clone_from(&self.events);
+        Some(seen)
+    }
+}
+
+/// Reads the cluster's objects.
+pub(super) async fn read(
+    context: &ReconcileContext,
+    cluster: &ValidatedCluster,
+) -> Result<LiveObjects, Error> {
+    let (
+        service_accounts,
+        config_maps,
+        pod_disruption_budgets,
+        network_policies,
+        services,
+        stateful_sets,
+        deployments,
+        ingresses,
+        pods,
+    ) = futures::try_join!(
+        metadata::<ServiceAccount>(context, cluster),
+        list::<ConfigMap>(context, cluster),
+        metadata::<PodDisruptionBudget>(context, cluster),
+        metadata::<NetworkPolicy>(context, cluster),
+        list::<Service>(context, cluster),
+        list::<StatefulSet>(context, cluster),
+        if_allowed(cluster, list::<Deployment>(context, cluster)),
+        if_allowed(cluster, metadata::<Ingress>(context, cluster)),
+        list::<Pod>(context, cluster),
+    )?;
+    Ok(LiveObjects {
+        service_accounts,
+        config_maps: retain_owned(cluster, config_maps),
+        pod_disruption_budgets,
+        network_policies,
+        services: retain_owned(cluster, services),
+        stateful_sets: retain_owned(cluster, stateful_sets),
+        deployments: retain_owned(cluster, deployments),
+        ingresses,
+        pods,
+    })
+}
+
+fn retain_owned<K: Resource>(cluster: &ValidatedCluster, mut objects: Vec<K>) -> Vec<K> {
+    objects.retain(|object| is_owned(cluster, object.meta()));
+    objects
+}
+
+fn children<K: Resource>(objects: &[K]) -> OwnedObjects {
+    let objects = objects.iter();
+    objects
+        .map(|object| (object.name_any(), object.meta().clone()))
+        .collect()
+}
+
+impl LiveObjects {
+    pub(super) fn pack(&self) -> Option<Arc<[u8]>> {
+        let mut packed = ZlibEncoder::new(Vec::new(), Compression::fast());
+        serde_json::to_writer(&mut packed, self).ok()?;
+        packed.finish().ok().map(Arc::from)
+    }
+
+    /// What decisions need of the objects. The reports of the cluster's servers are still missing.
+    pub(super) fn into_snapshot(
+        self,
+        cluster: &ValidatedCluster,
+        servers: &Arc<dyn ClusterAdmin>,
+    ) -> ClusterSnapshot {
+        let services = &self.services;
+        let broker_ips: BTreeMap<String, String> = services
+            .iter()
+            .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
+            .collect();
+        let config_maps = children(&self.config_maps);
+        let dynamic_keys = config_maps
+            .iter()
+            .map(|(name, meta)| (name.clone(), recorded_keys(meta.annotations.as_ref())))
+            .collect();
+        let pods = &self.pods;
+        let mut observed = ObservedCluster {
+            now: super::status::now().0,
+            name_server_ip: broker_ips.get(&names::name_server(&cluster.name)).cloned(),
+            pods: pods
+                .iter()
+                .filter(|pod| belongs_to(pod, &self.stateful_sets))
+                .map(observed_pod)
+                .collect(),
+            console: self
+                .deployments
+                .iter()
+                .find(|o| o.name_any() == names::console(&cluster.name))
+                .map(|deployment| observed_console(deployment, pods)),
+            broker_ips,
+            dynamic_keys,
+            config_files: self
+                .config_maps
+                .into_iter()
+                .map(|o| (o.name_any(), o.data.unwrap_or_default()))
+                .collect(),
+            takes_update: false,
+            rolls: false,
+            external: ExternalAddresses::default(),
+            stateful_sets: self.stateful_sets,
+            // Events are read later, and only for missing pods.
+            events: BTreeMap::new(),
+        };
+        // Consumers outside still read from a group that leaves.
+        let all = with_existing_brokers(cluster, &observed);
+        observed.external = access::addresses(&all, &observed, services);
+        ClusterSnapshot {
+            servers: Arc::clone(servers),
+            service_accounts: self.service_accounts,
+            config_maps,
+            pod_disruption_budgets: self.pod_disruption_budgets,
+            network_policies: self.network_policies,
+            services: children(services),
+            stateful_sets: children(&observed.stateful_sets),
+            deployments: children(&self.deployments),
+            ingresses: self.ingresses,
+            observed,
+        }
+    }
+}
+
+fn selector(cluster: &ValidatedCluster) -> ListParams {
+    ListParams::default().labels(&format!(
+        "{LABEL_CLUSTER}={},{LABEL_MANAGED_BY}={MANAGED_BY}",
+        cluster.name
+    ))
+}
+
+/// Reads objects of the console. A new image may run with the permissions of an older chart, which had no console. That
+/// only matters to clusters that want one.
+async fn if_allowed<T: Default>(
+    cluster: &ValidatedCluster,
+    read: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    match read.await {
+        Err(error) if cluster.console.is_none() && error.is_permanent() => Ok(T::default()),
+        other => other,
+    }
+}
+
+async fn list<K>(context: &ReconcileContext, cluster: &ValidatedCluster) -> Result<Vec<K>, Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let api: Api<K> = Api::namespaced(context.client.clone(), &cluster.namespace);
+    let found = api
+        .list(&selector(cluster))
+        .await
+        .during(|| format!("list {}", K::plural(&())))?;
+    let mut items = found.items;
+    items.iter_mut().for_each(strip_managed_fields);
+    Ok(items)
+}
+
+async fn metadata<K>(
+    context: &ReconcileContext,
+    cluster: &ValidatedCluster,
+) -> Result<OwnedObjects, Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let api: Api<K> = Api::namespaced(context.client.clone(), &cluster.namespace);
+    let found = api
+        .list_metadata(&selector(cluster))
+        .await
+        .during(|| format!("list {}", K::plural(&())))?;
+    let items = found.items.into_iter();
+    let ours = items.filter(|o| is_owned(cluster, &o.metadata));
+    Ok(ours
+        .map(|mut object| {
+            strip_managed_fields(&mut object);
+            (object.name_any(), object.metadata)
+        })
+        .collect())
+}
+
+/// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name that is still being
+/// deleted. Objects of an earlier one that was deleted with `--cascade=orphan` have no owner; they get this one.
+fn is_owned(cluster: &ValidatedCluster, meta: &ObjectMeta) -> bool {
+    let Some(uid) = &cluster.uid else { return true };
+    let owners = meta.owner_references.as_deref().unwrap_or_default();
+    owners.is_empty() || owners.iter().any(|owner| owner.uid == *uid)
+}
+
+fn belongs_to(pod: &Pod, sets: &[StatefulSet]) -> bool {
+    let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
+    // A StatefulSet that is made again has no pods for a moment, and then adopts those of its predecessor.
+    owners.is_empty()
+        || owners.iter().any(|owner| {
+            sets.iter()
+                .any(|set| set.metadata.uid.as_deref() == Some(&owner.uid))
+        })
+}
+
+fn cluster_ip(service: &Service) -> Option<String> {
+    service
+        .spec
+        .as_ref()?
+        .cluster_ip
+        .clone()
+        .filter(|ip| !ip.is_empty() && ip != "None")
+}
+
+fn observed_pod(pod: &Pod) -> ObservedPod {
+    let annotation = |name: &str| pod.annotations().get(name).map(String::as_str);
+    ObservedPod {
+        name: pod.name_any(),
+        uid: pod.uid().unwrap_or_default(),
+        ip: ip_of(pod),
+        node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
+        node_ip: pod
+            .status
+            .as_ref()
+            .and_then(|status| status.host_ip.clone()),
+        revision: pod.labels().get("controller-revision-hash").cloned(),
+        ready: condition(pod, "Ready").is_some_and(|c| c.status == "True"),
+        terminating: pod.metadata.deletion_timestamp.is_some(),
+        trouble: failure_reason(pod),
+        restart: match annotation(ANNOTATION_RESTART) {
+            Some("in-turn") => Some(RestartRequest::InTurn),
+            Some("now") => Some(RestartRequest::Now),
+            _ => None,
+        },
+        ignored: annotation(ANNOTATION_IGNORE) == Some("true"),
+        rebuild: annotation(ANNOTATION_REBUILD) == Some("true"),
+        tls: pod.spec.as_ref().and_then(tls_of),
+        enforces_users: pod.spec.as_ref().is_some_and(enforces_auth),
+        signs: pod.spec.as_ref().and_then(password_rotation_of),
+        server: None,
+    }
+}
+
+fn observed_console(deployment: &Deployment, pods: &[Pod]) -> ObservedConsole {
+    let status = deployment.status.as_ref();
+    let refused = || {
+        let mut conditions = status?.conditions.iter().flatten();
+        let failure = conditions.find(|c| c.type_ == "ReplicaFailure" && c.status == "True")?;
+        Some(with_message(
+            failure.reason.clone().unwrap_or_default(),
+            failure.message.clone(),
+        ))
+    };
+    let component = |pod: &Pod| pod.labels().get(LABEL_COMPONENT).cloned();
+    let own = pods
+        .iter()
+        .filter(|pod| component(pod).as_deref() == Some(ClusterComponent::Console.as_str()));
+    let mut troubles = own
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none())
+        .filter_map(failure_reason);
+    ObservedConsole {
+        available: status.and_then(|status| status.available_replicas) > Some(0),
+        trouble: troubles.next().or_else(refused),
+    }
+}
+
+fn ip_of(pod: &Pod) -> Option<String> {
+    let ip = pod.status.as_ref()?.pod_ip.clone()?;
+    (!ip.is_empty()).then_some(ip)
+}
+
+fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core::v1::PodCondition> {
+    pod.status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|c| c.type_ == kind)
+}
+
+/// Reasons of Kubernetes for a container that will start by itself. With any other reason somebody has to help.
+const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+
+fn failure_reason(pod: &Pod) -> Option<String> {
+    if let Some(due) = &pod.metadata.deletion_timestamp {
+        return stuck_terminating_reason(pod, due);
+    }
+    let status = pod.status.as_ref()?;
+    // The pod was evicted, or its node refused it.
+    if status.phase.as_deref() == Some("Failed") {
+        let reason = status.reason.clone().unwrap_or_else(|| "Failed".to_owned());
+        return Some(with_message(reason, status.message.clone()));
+    }
+    let of_init = status.init_container_statuses.iter().flatten();
+    let waiting = of_init
+        .chain(status.container_statuses.iter().flatten())
+        .find_map(|container| {
+            let waiting = container.state.as_ref()?.waiting.as_ref()?;
+            let reason = waiting.reason.clone()?;
+            (!STARTING_REASONS.contains(&reason.as_str())).then_some((container, waiting, reason))
+        });
+    if let Some((container, waiting, reason)) = waiting {
+        // The last output of the process is more useful than the message of Kubernetes about its next attempt.
+        let said = termination_message(container).or_else(|| waiting.message.clone());
+        return Some(with_message(reason, said));
+    }
+    let scheduled = condition(pod, "PodScheduled")?;
+    let since = scheduled.last_transition_time.as_ref().map_or(0, |time| {
+        super::status::now().0.as_second() - time.0.as_second()
+    });
+    (scheduled.status == "False" && since >= UNSCHEDULABLE_AFTER_SECONDS).then(|| {
+        let reason = scheduled.reason.clone();
+        with_message(
+            reason.unwrap_or_else(|| "Unschedulable".to_owned()),
+            scheduled.message.clone(),
+        )
+    })
+}
+
+fn with_message(reason: String, message: Option<String>) -> String {
+    match message.filter(|message| !message.is_empty()) {
+        Some(message) => format!("{reason}: {message}"),
+        None => reason,
+    }
+}
+
+/// Normally a node confirms shortly after the deadline that a pod has stopped. A lost node never does, and Kubernetes
+/// then waits for a person to confirm it.
+const GONE_AFTER_SECONDS: i64 = 30;
+
+fn stuck_terminating_reason(pod: &Pod, due: &Time) -> Option<String> {
+    let late = super::status::now().0.as_second() - due.0.as_second();
+    if late < GONE_AFTER_SECONDS {
+        return None;
+    }
+    if let Some(held_by) = pod.finalizers().first() {
+        return Some(format!(
+            "it has stopped, and the finalizer {held_by} holds it"
+        ));
+    }
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    let node = node.unwrap_or_default();
+    Some(format!(
+        "node {node} does not confirm that it has stopped; if the node is gone for good, `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute` lets it go"
+    ))
+}
+
+/// Longest last line of a process in a message.
+const MAX_TERMINATION_MESSAGE: usize = 500;
+
+/// The last line that a process wrote before it failed.
+fn termination_message(container: &ContainerStatus) -> Option<String> {
+    let ended = container.last_state.as_ref()?.terminated.as_ref()?;
+    // The process had no time for a last word.
+    if ended.reason.as_deref() == Some("OOMKilled") {
+        return Some("OOMKilled: it needed more memory than its limit".to_owned());
+    }
+    let line = ended
+        .message
+        .as_ref()?
+        .lines()
+        .rev()
+        .find(|line| !line.trim().is_empty())?;
+    Some(line.trim().chars().take(MAX_TERMINATION_MESSAGE).collect())
+}
+
+/// Asks all running processes for their reports.
+pub(super) async fn query_servers(
+    servers: &dyn ClusterAdmin,
+    cluster: &ValidatedCluster,
+    observed: &mut ObservedCluster,
+) {
+    let asks = required_reports(cluster, observed);
+    let mut request = InspectRequest {
+        inventory: asks.inventory,
+        unread: asks
+            .unread
+            .map(|group| names::broker_name(&cluster.broker.name_prefix, group)),
+        ..InspectRequest::default()
+    };
+    let all = with_existing_brokers(cluster, observed);
+    let copies = match cluster.mode {
+        ClusterMode::DLedger => ReplicationQuery::Members,
+        // A single master may still have slaves that are being removed.
+        _ => ReplicationQuery::Slaves,
+    };
+    for wanted in desired_pods(&all) {
+        let pod = observed.pod(&wanted.pod).filter(|pod| !pod.terminating);
+        let Some(ip) = pod.and_then(|pod| pod.ip.as_deref()) else {
+            continue;
+        };
+        match wanted.component {
+            ClusterComponent::Console => {}
+            ClusterComponent::NameServer => {
+                request.name_servers.push(NameServerTarget {
+                    address: host_port(ip, NAME_SERVER_PORT),
+                    pod: wanted.pod,
+                });
+            }
+            ClusterComponent::Broker => request.brokers.push(BrokerTarget {
+                address: host_port(ip, BROKER_PORT),
+                broker_name: names::broker_name(&cluster.broker.name_prefix, wanted.group),
+                broker_id: configured_role(cluster.mode, wanted.ordinal)
+                    .map(|_| i64::from(wanted.ordinal)),
+                copies,
+                advertised_host: names::service_host(&wanted.pod, &cluster.namespace),
+                registered_address: observed
+                    .broker_ips
+                    .get(&wanted.pod)
+                    .map(|ip| host_port(ip, BROKER_PORT)),
+                agent: cluster
+                    .broker
+                    .backup
+                    .as_ref()
+                    .map(|_| host_port(ip, BACKUP_PORT)),
+                pod: wanted.pod,
+            }),
+        }
+    }
+    let mut reports = servers.inspect(request).await;
+    for pod in &mut observed.pods {
+        pod.server = reports.remove(&pod.name);
+    }
+}
+
+/// The cluster with all existing groups and brokers, also those that the spec no longer contains. The plan may still
+/// need them.
+fn with_existing_brokers(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+) -> ValidatedCluster {
+    let mut all = cluster.clone();
+    let groups = observed.groups().map(|group| group + 1);
+    all.broker.groups = groups
+        .fold(all.broker.groups, i32::max)
+        .min(operator_core::api::MAX_GROUPS);
+    for group in 0..all.broker.groups {
+        let there = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
+            .filter(|ordinal| {
+                let pod = names::broker_pod(&cluster.name, group, *ordinal);
+                observed.pod(&pod).is_some()
+            })
+            .max();
+        let size = there.map_or(0, |ordinal| ordinal + 1);
+        if size > all.broker.replicas_per_group {
+            all.broker.staged.insert(group, size);
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(status: Value) -> Pod {
+        serde_json::from_value(json!({
+            "metadata": {"name": "demo-broker-0-0", "uid": "u", "labels": {"controller-revision-hash": "r1"}},
+            "status": status,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn what_is_seen_of_a_pod() {
+        let well = observed_pod(&pod(
+            json!({"conditions": [{"type": "Ready", "status": "True"}]}),
+        ));
+        assert!(well.ready && !well.terminating && well.trouble.is_none());
+        assert_eq!(
+            (well.uid.as_str(), well.revision.as_deref()),
+            ("u", Some("r1"))
+        );
+        assert!(!observed_pod(&pod(json!({}))).ready);
+    }
+
+    #[test]
+    fn what_counts_as_trouble() {
+        let waiting = |reason: &str, message: Value| {
+            pod(json!({"containerStatuses": [{
+                "name": "broker", "image": "", "imageID": "", "ready": false, "restartCount": 3,
+                "state": {"waiting": {"reason": reason, "message": message}},
+            }]}))
+        };
+        assert_eq!(
+            failure_reason(&waiting("ContainerCreating", json!(null))),
+            None
+        );
+        assert_eq!(
+            failure_reason(&waiting("CrashLoopBackOff", json!(null))).unwrap(),
+            "CrashLoopBackOff"
+        );
+        assert_eq!(
+            failure_reason(&waiting("ErrImagePull", json!("not found"))).unwrap(),
+            "ErrImagePull: not found"
+        );
+        let mut crashed = waiting(
+            "CrashLoopBackOff",
+            json!("back-off 10s restarting failed container"),
+        );
+        let mut status = serde_json::to_value(&crashed.status).unwrap();
+        status["containerStatuses"][0]["lastState"] = json!({"terminated": {"exitCode": 1,
+            "message": "boot\n/etc/rocketmq/x.conf:3: fileReservedTime=soon: takes a whole number\n"}});
+        crashed.status = serde_json::from_value(status).unwrap();
+        assert_eq!(
+            failure_reason(&crashed).unwrap(),
+            "CrashLoopBackOff: /etc/rocketmq/x.conf:3: fileReservedTime=soon: takes a whole number"
+        );
+        let unscheduled = |since: &str| {
+            pod(json!({"conditions": [{
+                "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/3 nodes", "lastTransitionTime": since,
+            }]}))
+        };
+        assert_eq!(
+            failure_reason(&unscheduled("2020-01-01T00:00:00Z")).unwrap(),
+            "Unschedulable: 0/3 nodes"
+        );
+        assert_eq!(failure_reason(&unscheduled("2999-01-01T00:00:00Z")), None);
+        let init = pod(
+            json!({"initContainerStatuses": [{"name": "mesh", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+            "state": {"waiting": {"reason": "ImageInspectError"}}}]}),
+        );
+        assert_eq!(failure_reason(&init).unwrap(), "ImageInspectError");
+        let evicted = pod(
+            json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."}),
+        );
+        assert_eq!(
+            failure_reason(&evicted).unwrap(),
+            "Evicted: The node was low on resource: memory."
+        );
+    }
+
+    #[test]
+    fn a_pod_that_its_node_does_not_let_go() {
+        let deleted = |due: &str, finalizers: Value| -> Pod {
+            serde_json::from_value(json!({"metadata": {"name": "demo-broker-0-0", "deletionTimestamp": due, "finalizers": finalizers},
+                "spec": {"nodeName": "node7", "containers": []}}))
+            .unwrap()
+        };
+        assert_eq!(
+            failure_reason(&deleted("2999-01-01T00:00:00Z", json!([]))),
+            None
+        );
+        let lost = failure_reason(&deleted("2020-01-01T00:00:00Z", json!([]))).unwrap();
+        assert!(
+            lost.starts_with("node node7 does not confirm that it has stopped"),
+            "{lost}"
+        );
+        let held =
+            failure_reason(&deleted("2020-01-01T00:00:00Z", json!(["example.org/x"]))).unwrap();
+        assert!(held.contains("example.org/x"), "{held}");
+    }
+
+    #[test]
+    fn a_headless_service_has_no_address() {
+        let service = |ip: Value| {
+            serde_json::from_value(json!({"metadata": {}, "spec": {"clusterIP": ip}})).unwrap()
+        };
+        assert_eq!(cluster_ip(&service(json!("None"))), None);
+        assert_eq!(cluster_ip(&service(json!(null))), None);
+        assert_eq!(
+            cluster_ip(&service(json!("10.96.0.7"))).as_deref(),
+            Some("10.96.0.7")
+        );
+    }
+}

@@ -1,0 +1,1044 @@
+//! The rows of `bench compare`, with one function each.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use admin::AdminClient;
+use anyhow::{Context, Result, ensure};
+use protocol::body::{SubscriptionGroupConfig, TopicConfig, UserInfo};
+use remoting::{ClientConfig, Credentials, RemotingClient};
+use serde_json::{Value, json};
+
+use bench::load::{self, LoadReport, NUMBER, Workload, WorkloadKind};
+use bench::process;
+
+use super::compare::{BenchContext, ComparedMetric, ResultRow, median, shape};
+use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
+
+pub(super) const ASYNC: &str = "flushDiskType=ASYNC_FLUSH\n";
+pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
+/// Number of starts of which the median is printed.
+const STARTS: usize = 5;
+pub(super) const MIB: f64 = 1048576.0;
+
+fn sends(servers: &BenchCluster, connections: usize, window: usize) -> Workload {
+    Workload {
+        broker_pids: servers.broker_pids(),
+        ..Workload::sends(servers.broker, connections, window)
+    }
+}
+
+/// The row `send`. Each load gets new stores, so that they need less disk space.
+pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut lines = Vec::new();
+    for text in &bench.args.loads {
+        let (connections, window) = shape(text)?;
+        let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
+        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let p99 = (text == "64x1").then_some(4.0);
+        lines.extend(bench.pairs(
+            text,
+            [&original, &ours],
+            &|servers| sends(servers, connections, window),
+            &[
+                ComparedMetric::tps(2.5),
+                ComparedMetric::cpu(3.0),
+                ComparedMetric::p50(),
+                ComparedMetric::p99(p99),
+            ],
+        )?);
+    }
+    Ok(lines)
+}
+
+/// The row `transactions`: sends half messages and commits each of them, and waits for both answers.
+pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    bench.pairs(
+        "transactions 64x1",
+        [&original, &ours],
+        &|servers| Workload {
+            kind: WorkloadKind::Transactions { body_size: 1024 },
+            ..sends(servers, 64, 1)
+        },
+        &[ComparedMetric::cpu(4.0), ComparedMetric::tps(1.0)],
+    )
+}
+
+pub(super) fn open(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    bench.pairs(
+        "open loop 5,000/s",
+        [&original, &ours],
+        &|servers| Workload {
+            rate: Some(5_000.0),
+            ..sends(servers, 4, 64)
+        },
+        &[ComparedMetric::p50(), ComparedMetric::p99(Some(3.0))],
+    )
+}
+
+pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, SYNC)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, SYNC)?;
+    let mut lines = Vec::new();
+    for connections in [1, 16, 64] {
+        lines.extend(bench.pairs(
+            &format!("SYNC_FLUSH {connections}x1"),
+            [&original, &ours],
+            &|servers| sends(servers, connections, 1),
+            &[ComparedMetric::tps(2.5)],
+        )?);
+    }
+    Ok(lines)
+}
+
+pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    /// These messages fit into our tail ring and into the original's page cache: more than 20 MiB of the log.
+    const MESSAGES: u64 = 16_000;
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    for servers in [&original, &ours] {
+        send_messages(&sends(servers, 4, 4), MESSAGES)?;
+    }
+    bench.pairs(
+        "pull of 32, 4x1",
+        [&original, &ours],
+        &|servers| Workload {
+            kind: WorkloadKind::Pull { count: 32 },
+            ..sends(servers, 4, 1)
+        },
+        &[ComparedMetric::cpu(2.5), ComparedMetric::tps(1.0)],
+    )
+}
+
+/// An expression with three terms. The broker has to evaluate all of them for each message of [`filtered`].
+pub(super) const THREE_TERMS: &str = "color = 'red' AND size > 3 AND number = 7";
+
+/// One in a thousand of these messages matches [`THREE_TERMS`].
+pub(super) fn filtered(load: Workload) -> Workload {
+    Workload {
+        kind: WorkloadKind::Send { body_size: 100 },
+        topic: "Filtered".into(),
+        properties: format!("color\u{1}red\u{2}size\u{1}5\u{2}number\u{1}{NUMBER}\u{2}"),
+        ..load
+    }
+}
+
+/// A consumer that gets the matching messages.
+pub(super) fn filtering(load: Workload) -> Workload {
+    Workload {
+        kind: WorkloadKind::Pull { count: 32 },
+        filter: Some(THREE_TERMS.into()),
+        properties: String::new(),
+        ..filtered(load)
+    }
+}
+
+/// The row `filter`: one consumer reads the messages that match an SQL92 expression.
+pub(super) fn filter(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    const MESSAGES: u64 = 1_000_000;
+    let conf = format!("{ASYNC}enablePropertyFilter=true\n");
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, &conf)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    for servers in [&original, &ours] {
+        let load = filtered(sends(servers, 4, 64));
+        send_messages(&Workload { queues: 1, ..load }, MESSAGES)?;
+    }
+    bench.pairs(
+        "messages that a filter with three terms looks at, 1 in 1,000 matches, one consumer",
+        [&original, &ours],
+        &|servers| filtering(sends(servers, 1, 1)),
+        &[ComparedMetric::tps(5.0), ComparedMetric::cpu(5.0)],
+    )
+}
+
+/// The row `timers`: many delayed messages that wait, and many that are due at once.
+pub(super) fn timers(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    const PENDING: u64 = 1_000_000;
+    const AT_ONCE: u64 = 100_000;
+    const IDLE: Duration = Duration::from_secs(10);
+    let mut lines = Vec::new();
+    {
+        let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let load = Workload {
+            kind: WorkloadKind::Send { body_size: 100 },
+            ..sends(&ours, 16, 32)
+        };
+        // The memory of plain messages is used in both cases.
+        send_messages(&load, PENDING)?;
+        let (before, _) = process::memory(ours.broker_pid())?;
+        let delayed = Workload {
+            properties: "TIMER_DELAY_SEC\u{1}3600\u{2}".into(),
+            ..load
+        };
+        send_messages(&delayed, PENDING)?;
+        let (after, _) = process::memory(ours.broker_pid())?;
+        let began = (Instant::now(), process::cpu_seconds(ours.broker_pid())?);
+        std::thread::sleep(IDLE);
+        let cpu = process::cpu_seconds(ours.broker_pid())? - began.1;
+        let share = 100.0 * cpu / began.0.elapsed().as_secs_f64();
+        ours.kill()?;
+        let again = ours.restart()?.as_secs_f64();
+        let what = format!("{PENDING} delayed messages that are due in an hour:");
+        lines.extend([
+            ResultRow::at_most(format!("{what} share of a core"), share, "%", 1.0),
+            ResultRow::at_most(
+                format!("{what} additional RSS"),
+                after.saturating_sub(before) as f64 / MIB,
+                "MiB",
+                64.0,
+            ),
+            ResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 1.0),
+        ]);
+    }
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    // Long enough for a slow machine to accept all of them.
+    let due = SystemTime::now() + Duration::from_secs(20);
+    let due_ms = due.duration_since(SystemTime::UNIX_EPOCH)?.as_millis();
+    let load = Workload {
+        topic: "Due".into(),
+        properties: format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}"),
+        ..sends(&ours, 16, 32)
+    };
+    send_messages(&load, AT_ONCE)?;
+    let rest = due.duration_since(SystemTime::now());
+    std::thread::sleep(rest.context("the messages were due before all were sent")?);
+    let late = readable(&ours, "Due", AT_ONCE)?;
+    lines.push(ResultRow::at_most(
+        format!("{AT_ONCE} delayed messages of 1 KiB, due at the same time: all readable after"),
+        late.as_secs_f64(),
+        "s",
+        1.0,
+    ));
+    Ok(lines)
+}
+
+/// Waits until the topic has so many messages.
+fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Duration> {
+    const LONGEST: Duration = Duration::from_secs(60);
+    let began = Instant::now();
+    with_admin(servers, async |admin, broker| {
+        loop {
+            let stats = admin.topic_stats(broker, topic).await?;
+            let all: i64 = stats
+                .offset_table
+                .values()
+                .map(|queue| queue.max_offset)
+                .sum();
+            if all as u64 >= messages {
+                return Ok(began.elapsed());
+            }
+            ensure!(
+                began.elapsed() < LONGEST,
+                "only {all} messages are readable"
+            );
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+}
+
+/// The topic of the rows for clients of 5.x.
+const POPPED: &str = "Popped";
+/// By default the original refuses requests that waited 200 ms for a thread, which happens on a busy machine.
+const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
+
+/// The row `grpc`.
+pub(super) fn grpc(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        DeploymentMode::Grpc,
+        LONG_QUEUE_WAIT_CONF,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        DeploymentMode::Grpc,
+        LONG_QUEUE_WAIT_CONF,
+    )?;
+    make_topic(&original, POPPED, 4)?;
+    make_topic(&ours, POPPED, 4)?;
+    let mut lines = Vec::new();
+    for connections in [16, 64] {
+        lines.extend(bench.pairs(
+            &format!("gRPC send {connections}x1"),
+            [&original, &ours],
+            &|servers| Workload {
+                grpc: Some(servers.grpc()),
+                topic: POPPED.into(),
+                ..sends(servers, connections, 1)
+            },
+            &[
+                ComparedMetric::cpu(4.0),
+                ComparedMetric::tps(1.0),
+                ComparedMetric::p99(None),
+            ],
+        )?);
+    }
+    lines.extend(popping(
+        bench,
+        "gRPC receive and acknowledgement of 32, 4x1",
+        [&original, &ours],
+        &|servers| Some(servers.grpc()),
+        &[ComparedMetric::cpu(4.0), ComparedMetric::tps(1.0)],
+    )?);
+    Ok(lines)
+}
+
+/// The row `pop`: each message is acknowledged by a request of its own.
+pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(
+        BrokerImplementation::Original,
+        DeploymentMode::Grpc,
+        LONG_QUEUE_WAIT_CONF,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        DeploymentMode::Grpc,
+        LONG_QUEUE_WAIT_CONF,
+    )?;
+    make_topic(&original, POPPED, 4)?;
+    make_topic(&ours, POPPED, 4)?;
+    popping(
+        bench,
+        "pop of 32 through remoting, 32 acknowledgements, 4x1",
+        [&original, &ours],
+        &|_| None,
+        &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+    )
+}
+
+/// Compares consumers that pop. Each run has a group of its own, which reads the same messages from the beginning.
+fn popping(
+    bench: &BenchContext<'_>,
+    label: &str,
+    sides: [&BenchCluster; 2],
+    grpc: &dyn Fn(&BenchCluster) -> Option<SocketAddr>,
+    measures: &[ComparedMetric],
+) -> Result<Vec<ResultRow>> {
+    for servers in sides {
+        let load = Workload {
+            topic: POPPED.into(),
+            ..sends(servers, 4, 64)
+        };
+        send_messages(&load, bench.args.backlog)?;
+    }
+    let run = Cell::new(0);
+    let group = || format!("bench-{}", run.get());
+    bench.prepared_pairs(
+        label,
+        sides,
+        &|servers| {
+            run.set(run.get() + 1);
+            let group = group();
+            with_admin(servers, async |admin, broker| {
+                let config = SubscriptionGroupConfig::new(&group);
+                let made = admin.create_subscription_group(broker, &config).await;
+                made.context("creating a group")?;
+                for queue in 0..4 {
+                    let begin = admin.update_consumer_offset(broker, &group, POPPED, queue, 0);
+                    begin.await.context("committing an offset")?;
+                }
+                Ok(())
+            })
+        },
+        &|servers| Workload {
+            kind: WorkloadKind::Pop {
+                count: 32,
+                acknowledge: true,
+            },
+            grpc: grpc(servers),
+            topic: POPPED.into(),
+            group: group(),
+            ..sends(servers, 4, 1)
+        },
+        measures,
+    )
+}
+
+/// The row `leases`.
+pub(super) fn leases(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    const POPS: u64 = 1_000_000;
+    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Grpc, ASYNC)?;
+    let (idle, _) = process::memory(ours.broker_pid())?;
+    make_topic(&ours, POPPED, 4)?;
+    let load = Workload {
+        kind: WorkloadKind::Send { body_size: 100 },
+        topic: POPPED.into(),
+        ..sends(&ours, 16, 32)
+    };
+    send_messages(&load, POPS + POPS / 10)?;
+    // The memory of plain messages is used in both cases.
+    let (before, _) = process::memory(ours.broker_pid())?;
+    let load = Workload {
+        kind: WorkloadKind::Pop {
+            count: 32,
+            acknowledge: false,
+        },
+        connections: 4,
+        window: 1,
+        ..load
+    };
+    send_messages(&load, POPS)?;
+    let (after, _) = process::memory(ours.broker_pid())?;
+    ours.kill()?;
+    let again = ours.restart()?.as_secs_f64();
+    let what = format!("{POPS} messages on lease, popped by 32:");
+    Ok(vec![
+        ResultRow::at_most(
+            "RSS right after the start, with a port for gRPC",
+            idle as f64 / MIB,
+            "MiB",
+            25.0,
+        ),
+        ResultRow::at_most(
+            format!("{what} additional RSS"),
+            after.saturating_sub(before) as f64 / MIB,
+            "MiB",
+            200.0,
+        ),
+        ResultRow::at_most(format!("{what} kill -9 to registered"), again, "s", 2.0),
+    ])
+}
+
+pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let (original_idle, _) = process::memory(original.broker_pid())?;
+    let (idle, _) = process::memory(ours.broker_pid())?;
+    for servers in [&original, &ours] {
+        for window in [1, 8] {
+            load::run(&Workload {
+                duration: Duration::from_secs(3),
+                ..sends(servers, 100, window)
+            })?;
+        }
+    }
+    let (_, original_loaded) = process::memory(original.broker_pid())?;
+    let (_, loaded) = process::memory(ours.broker_pid())?;
+    let line = |what: &str, original: u64, ours: u64, bar| {
+        let (original, ours) = (original as f64 / MIB, ours as f64 / MIB);
+        ResultRow::at_most(what, ours, "MiB", bar).upstream(original, "MiB", original / ours)
+    };
+    Ok(vec![
+        line("RSS right after the start", original_idle, idle, 25.0),
+        line(
+            "anonymous RSS after 100x1 and 100x8 (the original: 2 GiB heap)",
+            original_loaded,
+            loaded,
+            120.0,
+        ),
+    ])
+}
+
+/// The row `signed`. Both brokers check every signature.
+pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let user = Credentials {
+        access_key: "producer".to_owned(),
+        secret_key: "a-long-secret".to_owned(),
+        security_token: None,
+    };
+    let accounts = format!(
+        "accounts:\n- {{accessKey: {}, secretKey: {}, defaultTopicPerm: PUB|SUB}}\n",
+        user.access_key, user.secret_key
+    );
+    // The original looks for the file in its home folder.
+    let folder = bench.dir.join("original/b0/home/conf");
+    fs::create_dir_all(&folder)?;
+    fs::write(folder.join("plain_acl.yml"), accounts)?;
+    let conf = format!("{ASYNC}aclEnable=true\n");
+    let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, &conf)?;
+    let conf = format!("{conf}aclConfigPath={}\n", folder.display());
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    for servers in [&original, &ours] {
+        let unsigned = load::accepts_sends(servers.broker);
+        ensure!(!unsigned, "a broker takes sends that nobody has signed");
+    }
+    bench.pairs(
+        "signed sends 64x1",
+        [&original, &ours],
+        &|servers| Workload {
+            signed_by: Some(user.clone()),
+            ..sends(servers, 64, 1)
+        },
+        &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+    )
+}
+
+/// The row `tls`. Both brokers have certificates of the same kind.
+pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut lines = Vec::new();
+    for (connections, window) in [(64, 1), (16, 32)] {
+        let original = bench.start(BrokerImplementation::Original, DeploymentMode::Tls, ASYNC)?;
+        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Tls, ASYNC)?;
+        ensure!(
+            original.log()?.contains("Using OpenSSL provider"),
+            "the original uses Java's own TLS, which is slower"
+        );
+        lines.extend(bench.pairs(
+            &format!("sends with TLS 1.3 {connections}x{window}"),
+            [&original, &ours],
+            &|servers| Workload {
+                tls: true,
+                ..sends(servers, connections, window)
+            },
+            &[ComparedMetric::cpu(3.0), ComparedMetric::tps(1.0)],
+        )?);
+    }
+    Ok(lines)
+}
+
+/// The row `access`. A user may send to ten topics.
+pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    const USERS: usize = 10_000;
+    const TOPICS: usize = 10;
+    const SECRET: &str = "a-secret";
+    let idle = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    let (without, _) = process::memory(idle.broker_pid())?;
+    drop(idle);
+    let more = |servers: &BenchCluster| -> Result<f64> {
+        let (with, _) = process::memory(servers.broker_pid())?;
+        Ok(with.saturating_sub(without) as f64 / MIB)
+    };
+    let mut lines = Vec::new();
+    let mut add = |kind: &str, servers: &mut BenchCluster, changed: f64, cpu: f64| -> Result<()> {
+        let additional = more(servers)?;
+        let mut starts = vec![servers.started_in.as_secs_f64()];
+        while starts.len() < STARTS {
+            servers.kill()?;
+            starts.push(servers.restart()?.as_secs_f64());
+        }
+        let started = median(starts.into_iter());
+        let what = |text: &str| format!("{USERS} {kind} with {TOPICS} permissions each: {text}");
+        lines.extend([
+            ResultRow::at_most(
+                what(&format!("start until registered, median of {STARTS}")),
+                started,
+                "s",
+                1.0,
+            ),
+            ResultRow::at_most(what("additional RSS"), additional, "MiB", 100.0),
+            ResultRow::at_most(what("CPU time of a change"), cpu, "s", 1.0),
+            ResultRow::reported(what("until the change counts"), changed, "s"),
+        ]);
+        Ok(())
+    };
+
+    let folder = bench.dir.join("accounts");
+    fs::create_dir_all(&folder)?;
+    let accounts = |count: usize| {
+        let mut text = String::from("accounts:\n");
+        for n in 0..count {
+            let topics: Vec<String> = (0..TOPICS).map(|t| format!("topic-{n}-{t}=PUB")).collect();
+            let topics = topics.join(", ");
+            text += &format!(
+                "- {{accessKey: client-{n}, secretKey: {SECRET}, topicPerms: [{topics}]}}\n"
+            );
+        }
+        fs::write(folder.join("plain_acl.yml"), text)
+    };
+    accounts(USERS)?;
+    let conf = format!(
+        "{ASYNC}aclEnable=true\naclConfigPath={}\n",
+        folder.display()
+    );
+    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let change = || Ok(accounts(USERS + 1)?);
+    let (changed, cpu) = measure_acl_reload(&ours, &format!("client-{USERS}"), SECRET, change)?;
+    add("accounts of plain_acl.yml", &mut ours, changed, cpu)?;
+    drop(ours);
+
+    let users: Vec<Value> = (0..USERS)
+        .map(|n| {
+            let entry = |t| json!({"resource": format!("Topic:topic-{n}-{t}"), "actions": ["Pub"], "decision": "Allow"});
+            let entries: Vec<Value> = (0..TOPICS).map(entry).collect();
+            json!({"username": format!("client-{n}"), "password": SECRET, "policies": [{"policyType": "Custom", "entries": entries}]})
+        })
+        .collect();
+    let config = bench.dir.join("ours/b0/store/config");
+    fs::create_dir_all(&config)?;
+    fs::write(
+        config.join("users.json"),
+        json!({"users": users}).to_string(),
+    )?;
+    let conf = format!(
+        "{ASYNC}authenticationEnabled=true\nauthorizationEnabled=true\ninitAuthenticationUser={{\"username\":\"admin\",\"password\":\"{SECRET}\"}}\n"
+    );
+    let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
+    let new = UserInfo {
+        username: "new".to_owned(),
+        password: Some(SECRET.to_owned()),
+        user_type: Some("Super".to_owned()),
+        ..UserInfo::default()
+    };
+    let change = || {
+        with_admin_as(&ours, "admin", SECRET, async |admin, broker| {
+            Ok(admin.create_user(broker, &new).await?)
+        })
+    };
+    let (changed, cpu) = measure_acl_reload(&ours, "new", SECRET, change)?;
+    add("users of 5.3", &mut ours, changed, cpu)?;
+    Ok(lines)
+}
+
+/// Seconds from a change of the accounts until the broker serves a new one, and the CPU time that it needs meanwhile.
+fn measure_acl_reload(
+    servers: &BenchCluster,
+    user: &str,
+    secret: &str,
+    change: impl FnOnce() -> Result<()>,
+) -> Result<(f64, f64)> {
+    const LONGEST: Duration = Duration::from_secs(60);
+    let (began, before) = (Instant::now(), process::cpu_seconds(servers.broker_pid())?);
+    change()?;
+    with_admin_as(servers, user, secret, async |admin, broker| {
+        while let Err(error) = admin.broker_config(broker).await {
+            ensure!(began.elapsed() < LONGEST, "{user} is not served: {error}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    })?;
+    let cpu = process::cpu_seconds(servers.broker_pid())? - before;
+    Ok((began.elapsed().as_secs_f64(), cpu))
+}
+
+pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let (mut cold, mut up) = (Vec::new(), Vec::new());
+    for n in 0..STARTS {
+        cold.push(
+            bench
+                .start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?
+                .started_in,
+        );
+        up.push(servers::time_up(&bench.dir.join(format!("up-{n}")))?);
+    }
+    let original = bench
+        .start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?
+        .started_in;
+    let ms = |took: &Duration| took.as_secs_f64() * 1e3;
+    let cold = median(cold.iter().map(ms));
+    Ok(vec![
+        ResultRow::at_most(
+            format!("cold start, empty store (ours: to registered, median of {STARTS}; the original: to open port, once)"),
+            cold,
+            "ms",
+            50.0,
+        )
+        .upstream(ms(&original), "ms", ms(&original) / cold),
+        ResultRow::at_most(
+            format!("`rocketctl up -d -f examples/single-master.yaml` until ready, median of {STARTS}"),
+            median(up.iter().map(ms)),
+            "ms",
+            1_000.0,
+        ),
+    ])
+}
+
+pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut lines = Vec::new();
+    for (queues, messages, bar) in [(4, 1_000_000, 1.0), (10_000, 1_000_000, 2.0)] {
+        let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        make_topic(&ours, "Restarted", queues)?;
+        let load = Workload {
+            topic: "Restarted".into(),
+            queues,
+            around: true,
+            ..Workload::sends(ours.broker, 16, 32)
+        };
+        send_messages(&load, messages)?;
+        let mut times = Vec::new();
+        for _ in 0..3 {
+            // Adds messages that the last recovery has not read.
+            send_messages(&load, 10_000)?;
+            ours.kill()?;
+            times.push(ours.restart()?.as_secs_f64());
+        }
+        lines.push(ResultRow::at_most(
+            format!(
+                "kill -9 to registered again, {messages} x 1 KiB in {queues} queues, median of 3"
+            ),
+            median(times.into_iter()),
+            "s",
+            bar,
+        ));
+    }
+    Ok(lines)
+}
+
+pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    const MANY: u32 = 10_000;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    make_topic(&ours, "Few", 4)?;
+    make_topic(&ours, "Many", MANY)?;
+    let run = |topic: &str, queues, seconds: f64| {
+        load::run(&Workload {
+            topic: topic.into(),
+            queues,
+            around: true,
+            duration: Duration::from_secs_f64(seconds),
+            ..sends(&ours, 16, 8)
+        })
+    };
+    // Writes to each queue once, so that its files exist.
+    run("Many", MANY, 2.0)?;
+    let (mut growth, mut few, mut many) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..bench.args.pairs {
+        let seconds = bench.args.duration.min(3.0);
+        let cpu = |r: LoadReport| r.broker_cpu_us_per_message.context("no CPU time");
+        let a = cpu(run("Few", 4, seconds)?)?;
+        let b = cpu(run("Many", MANY, seconds)?)?;
+        eprintln!("queues: {a:.2} and {b:.2} µs");
+        few.push(a);
+        many.push(b);
+        growth.push(b / a);
+    }
+    Ok(vec![
+        ResultRow::reported(
+            "CPU per message, 4 queues in turn, 16x8",
+            median(few.into_iter()),
+            "µs",
+        ),
+        ResultRow::reported(
+            "CPU per message, 10,000 queues in turn",
+            median(many.into_iter()),
+            "µs",
+        ),
+        ResultRow::at_most(
+            "growth (median of pairs)",
+            median(growth.into_iter()),
+            "×",
+            1.3,
+        ),
+    ])
+}
+
+pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let messages = bench.args.backlog;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+    send_messages(
+        &Workload {
+            kind: WorkloadKind::Send { body_size: 100 },
+            topic: "Backlog".into(),
+            ..sends(&ours, 4, 128)
+        },
+        messages,
+    )?;
+    let seconds = bench.args.duration;
+    let hot = || {
+        load::run(&Workload {
+            warmup: Duration::from_millis(300),
+            duration: Duration::from_secs_f64(seconds),
+            ..sends(&ours, 16, 1)
+        })
+    };
+    let (mut kept, mut read) = (Vec::new(), Vec::new());
+    for n in 1..=bench.args.pairs {
+        let alone = hot()?;
+        rustix::fs::sync();
+        drop_page_cache(&ours.store().join("commitlog"))?;
+        // The consumer reads the whole backlog again and again, with one connection and one call at a time.
+        let reader = Workload {
+            kind: WorkloadKind::Pull { count: 32 },
+            topic: "Backlog".into(),
+            duration: Duration::from_secs_f64(seconds + 0.6),
+            broker_pids: Vec::new(),
+            ..sends(&ours, 1, 1)
+        };
+        let reading = std::thread::spawn(move || load::run(&reader));
+        let beside = hot()?;
+        let reading = reading
+            .join()
+            .map_err(|_| anyhow::anyhow!("the reader failed"))??;
+        eprintln!(
+            "backlog pair {n}: {:.0}/s alone, {:.0}/s while {:.0}/s are read",
+            alone.messages_per_second, beside.messages_per_second, reading.messages_per_second
+        );
+        kept.push(beside.messages_per_second / alone.messages_per_second);
+        read.push(reading.messages_per_second);
+    }
+    let loss = 100.0 * (1.0 - median(kept.into_iter()));
+    Ok(vec![
+        ResultRow::at_most(
+            format!(
+                "loss of hot sends (16x1) while one consumer reads {messages} messages from offset 0"
+            ),
+            loss,
+            "%",
+            20.0,
+        ),
+        ResultRow::reported("read meanwhile", median(read.into_iter()), "/s"),
+    ])
+}
+
+/// The additional time of every fdatasync.
+const STALL: Duration = Duration::from_millis(200);
+
+pub(super) fn stall(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let wrap = [
+        "strace".to_owned(),
+        "-D".to_owned(),
+        "-f".to_owned(),
+        "--seccomp-bpf".to_owned(),
+        "-qqq".to_owned(),
+        "-o".to_owned(),
+        bench.dir.join("fdatasync").display().to_string(),
+        "-e".to_owned(),
+        "trace=fdatasync".to_owned(),
+        "-e".to_owned(),
+        format!("inject=fdatasync:delay_exit={}", STALL.as_micros()),
+    ];
+    let ours = bench.start_under(&wrap, ASYNC)?;
+    let rate = load::run(&Workload {
+        warmup: Duration::from_secs(1),
+        duration: Duration::from_secs_f64(bench.args.duration),
+        rate: Some(5_000.0),
+        ..sends(&ours, 16, 16)
+    })?;
+    ensure!(rate.failures == 0, "refused: {:?}", rate.first_failure);
+    Ok(vec![
+        ResultRow::at_most(
+            "p99 of 5,000 sends a second, ASYNC_FLUSH, each fdatasync 200 ms late",
+            rate.p99_ms,
+            "ms",
+            5.0,
+        ),
+        ResultRow::reported("slowest of them", rate.max_ms, "ms"),
+    ])
+}
+
+pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let dir = bench
+        .args
+        .throttled_dir
+        .as_ref()
+        .context("--throttled-dir names no folder on a slow device")?;
+    let ours = bench.start_in(&dir.join("ours"), ASYNC)?;
+    let report = load::run(&Workload {
+        warmup: Duration::from_secs(1),
+        duration: Duration::from_secs_f64(bench.args.duration * 2.0),
+        rate: Some(5_000.0),
+        ..sends(&ours, 16, 16)
+    })?;
+    Ok(vec![
+        ResultRow::reported(
+            "p99 of 5,000 sends a second on a slow device",
+            report.p99_ms,
+            "ms",
+        ),
+        ResultRow::reported("slowest of them", report.max_ms, "ms"),
+        ResultRow::reported("answered", report.messages_per_second, "/s"),
+        ResultRow::reported("refused", report.failures as f64, "sends"),
+    ])
+}
+
+pub(super) fn first_second(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut ratios = Vec::new();
+    for _ in 0..3 {
+        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
+        let run = |seconds: f64| {
+            load::run(&Workload {
+                duration: Duration::from_secs_f64(seconds),
+                ..sends(&ours, 16, 1)
+            })
+        };
+        let first = run(1.0)?.messages_per_second;
+        let after = run(bench.args.minute / 3.0)?.messages_per_second;
+        eprintln!("first second: {first:.0}/s, then {after:.0}/s");
+        ratios.push(first / after);
+    }
+    let ratio = median(ratios.into_iter());
+    Ok(vec![ResultRow {
+        bar: "≥ 0.9×".into(),
+        met: Some(ratio >= 0.9),
+        ..ResultRow::reported(
+            format!(
+                "TPS of the first second after a start against the {:.0} s after it, 16x1, median of 3",
+                bench.args.minute / 3.0
+            ),
+            ratio,
+            "×",
+        )
+    }])
+}
+
+pub(super) fn sync_master(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut lines = Vec::new();
+    {
+        let original = bench.start(
+            BrokerImplementation::Original,
+            DeploymentMode::Slave { sync: true },
+            ASYNC,
+        )?;
+        let ours = bench.start(
+            BrokerImplementation::Ours,
+            DeploymentMode::Slave { sync: true },
+            ASYNC,
+        )?;
+        for (connections, window) in [(16, 1), (64, 1)] {
+            lines.extend(bench.pairs(
+                &format!("SYNC_MASTER {connections}x{window}"),
+                [&original, &ours],
+                &|servers| sends(servers, connections, window),
+                &[
+                    ComparedMetric::tps(2.0),
+                    ComparedMetric::cpu(2.0),
+                    ComparedMetric::p99(None),
+                ],
+            )?);
+        }
+    }
+    let baseline = bench.start(
+        BrokerImplementation::Baseline,
+        DeploymentMode::Slave { sync: false },
+        ASYNC,
+    )?;
+    let ours = bench.start(
+        BrokerImplementation::Ours,
+        DeploymentMode::Slave { sync: true },
+        ASYNC,
+    )?;
+    for (connections, window) in [(64, 1), (16, 32)] {
+        lines.extend(bench.pairs(
+            &format!("ours SYNC_MASTER against ours ASYNC_MASTER {connections}x{window}"),
+            [&baseline, &ours],
+            &|servers| sends(servers, connections, window),
+            &[ComparedMetric::tps(0.85), ComparedMetric::cpu(0.8)],
+        )?);
+    }
+    Ok(lines)
+}
+
+pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
+    let mut lines = Vec::new();
+    {
+        let original = bench.start(
+            BrokerImplementation::Original,
+            DeploymentMode::Dledger,
+            ASYNC,
+        )?;
+        let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, ASYNC)?;
+        for (connections, window) in [(4, 1), (16, 1), (64, 1), (16, 32)] {
+            lines.extend(bench.pairs(
+                &format!("dledger group of 3, {connections}x{window}"),
+                [&original, &ours],
+                &|servers| sends(servers, connections, window),
+                &[
+                    ComparedMetric::tps(5.0),
+                    ComparedMetric::cpu(2.0),
+                    ComparedMetric::p99(None),
+                ],
+            )?);
+        }
+    }
+    let original = bench.start(
+        BrokerImplementation::Original,
+        DeploymentMode::Dledger,
+        ASYNC,
+    )?;
+    let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, SYNC)?;
+    lines.extend(bench.pairs(
+        "dledger group of 3, ours with SYNC_FLUSH on all, the original without, 64x1",
+        [&original, &ours],
+        &|servers| sends(servers, 64, 1),
+        &[ComparedMetric::tps(3.0)],
+    )?);
+    Ok(lines)
+}
+
+/// Sends at least this many messages, as fast as possible, or pops them.
+pub(super) fn send_messages(load: &Workload, messages: u64) -> Result<()> {
+    const LONGEST: Duration = Duration::from_secs(3_600);
+    let (mut sent, began) = (0, Instant::now());
+    let mut seconds = 0.1;
+    while sent < messages {
+        let report = load::run(&Workload {
+            warmup: Duration::ZERO,
+            duration: Duration::from_secs_f64(seconds),
+            ..load.clone()
+        })?;
+        ensure!(
+            report.failures == 0 && began.elapsed() < LONGEST,
+            "after {sent} messages: {} refused: {:?}",
+            report.failures,
+            report.first_failure
+        );
+        sent += report.messages;
+        // Not many more are sent than needed.
+        let rest = messages.saturating_sub(sent) as f64 / report.messages_per_second.max(1.0);
+        // A broker that was just started becomes faster.
+        seconds = rest.clamp(0.02, (2.0 * seconds).min(10.0));
+    }
+    Ok(())
+}
+
+pub(super) fn make_topic(servers: &BenchCluster, topic: &str, queues: u32) -> Result<()> {
+    let queues = i32::try_from(queues)?;
+    let config = TopicConfig {
+        topic_name: topic.to_owned(),
+        read_queue_nums: queues,
+        write_queue_nums: queues,
+        ..TopicConfig::default()
+    };
+    with_admin(servers, async |admin, broker| {
+        let made = admin.create_topic(broker, &config).await;
+        made.context("creating a topic")
+    })
+}
+
+/// Sends administrative requests to the broker.
+fn with_admin<T>(
+    servers: &BenchCluster,
+    ask: impl AsyncFnOnce(&AdminClient, &str) -> Result<T>,
+) -> Result<T> {
+    with_admin_as(servers, "", "", ask)
+}
+
+/// The same with requests that a user has signed; without a name nobody has.
+fn with_admin_as<T>(
+    servers: &BenchCluster,
+    user: &str,
+    secret: &str,
+    ask: impl AsyncFnOnce(&AdminClient, &str) -> Result<T>,
+) -> Result<T> {
+    let credentials = (!user.is_empty()).then(|| Credentials {
+        access_key: user.to_owned(),
+        secret_key: secret.to_owned(),
+        security_token: None,
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let client = RemotingClient::new(ClientConfig {
+            credentials: credentials.map(Arc::new),
+            ..ClientConfig::default()
+        });
+        let admin = AdminClient::new(client.clone(), "");
+        let answer = ask(&admin, &servers.broker.to_string()).await;
+        client.shutdown().await;
+        answer
+    })
+}
+
+/// Asks the kernel to drop the files of a folder from the page cache, so that they are read from disk again.
+fn drop_page_cache(folder: &Path) -> Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let file = File::open(entry?.path())?;
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(())
+}
+
+/// Whether the program is installed.
+pub(super) fn installed(program: &str) -> bool {
+    Command::new(program)
+        .arg("--version")
+        .output()
+        .is_ok_and(|output| output.status.success())
+}

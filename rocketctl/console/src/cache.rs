@@ -1,0 +1,842 @@
+//! The answers of name servers and brokers, shared by all browsers.
+//!
+//! An answer is asked for only when a page needs it, and not again while it is fresh. A page waits for answers only
+//! until its own time limit; the question goes on, and the next page has the answer. A server that did not answer is
+//! left alone for a while, so no page waits for it twice.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use admin::{AdminClient, AdminError, masters};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use protocol::body::*;
+use protocol::message::property;
+use protocol::response_code;
+use serde::Serialize;
+use tokio::sync::{Semaphore, watch};
+
+/// Time that a page waits for answers.
+const PAGE_WAIT: Duration = Duration::from_millis(600);
+/// Requests to all servers at the same time.
+const MAX_REQUESTS: usize = 32;
+/// Requests to one server at the same time.
+const MAX_REQUESTS_PER_SERVER: usize = 8;
+/// A server that did not answer is asked again after this time.
+const RETRY_BACKOFF: Duration = Duration::from_secs(5);
+/// An answer that is older than it may be by this time is not shown while the server is asked again.
+const STALE_AFTER: Duration = Duration::from_secs(5);
+/// Answers that no page has used for this time are forgotten.
+const EVICT_AFTER: Duration = Duration::from_secs(600);
+/// Points of a trend: half an hour with the interval in which pages are refreshed.
+const MAX_POINTS: usize = 360;
+/// Trends that are kept at the same time.
+const MAX_TRENDS: usize = 2_000;
+/// Topics of one group whose waiting times are asked for.
+const MAX_TIMED_TOPICS: usize = 8;
+
+/// How old an answer may be on a page about one thing, and in a list.
+pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
+pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
+/// Time between two questions of a page that asks all brokers. With many brokers, each of them is asked less often.
+const REQUEST_SPACING: Duration = Duration::from_millis(200);
+/// The same for what seldom changes.
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
+
+/// How old the answers on a page about all brokers may be.
+fn cluster_wide_ttl(brokers: usize, questions_each: usize) -> Duration {
+    let questions = u32::try_from(brokers * questions_each).unwrap_or(u32::MAX);
+    DETAIL_TTL.max(REQUEST_SPACING.saturating_mul(questions))
+}
+
+/// The last answer to a question.
+#[derive(Debug)]
+pub(crate) struct Cached<T> {
+    /// `None` if the server has not answered.
+    pub(crate) value: Option<Arc<T>>,
+    pub(crate) at_ms: i64,
+    /// The answer before, for rates.
+    pub(crate) before: Option<(i64, Arc<T>)>,
+    /// Why there is no answer; `None` if it is still on its way.
+    pub(crate) failure: Option<String>,
+    /// The server did answer, but with an error, for example because the user has no permission.
+    pub(crate) refused: bool,
+}
+
+/// Brokers whose answers are missing on a page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MissingBrokers {
+    /// All of them.
+    pub(crate) silent: Vec<String>,
+    /// Those that refuse to answer, for example because the user has no permission.
+    pub(crate) refused: Vec<String>,
+}
+
+impl MissingBrokers {
+    pub(crate) fn add(&mut self, broker: &str, refused: bool) {
+        self.silent.push(broker.to_owned());
+        if refused {
+            self.refused.push(broker.to_owned());
+        }
+    }
+
+    /// Looks for missing answers among those of the brokers with these names.
+    pub(crate) fn of<'a, T: 'a>(known: impl Iterator<Item = (&'a String, &'a Cached<T>)>) -> Self {
+        let mut missing = Self::default();
+        for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
+            missing.add(broker, known.refused);
+        }
+        missing
+    }
+
+    /// Brokers that have not answered at all.
+    pub(crate) fn unreachable(&self) -> Vec<String> {
+        let silent = self.silent.iter();
+        let silent = silent.filter(|broker| !self.refused.contains(broker));
+        silent.cloned().collect()
+    }
+
+    pub(crate) fn sort_and_dedup(&mut self) {
+        for names in [&mut self.silent, &mut self.refused] {
+            names.sort();
+            names.dedup();
+        }
+    }
+}
+
+/// Why a question has no answer.
+struct FetchError {
+    why: String,
+    /// See [`Cached::refused`].
+    refused: bool,
+}
+
+/// Cloned by hand, because `T` need not be `Clone`.
+impl<T> Clone for Cached<T> {
+    fn clone(&self) -> Self {
+        Self {
+            value: self.value.clone(),
+            at_ms: self.at_ms,
+            before: self.before.clone(),
+            failure: self.failure.clone(),
+            refused: self.refused,
+        }
+    }
+}
+
+impl<T> Default for Cached<T> {
+    fn default() -> Self {
+        Self {
+            value: None,
+            at_ms: 0,
+            before: None,
+            failure: None,
+            refused: false,
+        }
+    }
+}
+
+struct CacheEntry<T> {
+    known: Cached<T>,
+    asked: Option<Instant>,
+    used: Instant,
+    /// Closed when the question that is on its way has its answer.
+    running: Option<watch::Receiver<()>>,
+}
+
+/// Server and subject of a question.
+type CacheKey = (String, String);
+
+/// Answers to one kind of question.
+struct TtlCache<T>(Arc<Mutex<HashMap<CacheKey, CacheEntry<T>>>>);
+
+impl<T> Default for TtlCache<T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<T: Send + Sync + 'static> TtlCache<T> {
+    fn last(&self, address: &str, subject: &str) -> Option<Arc<T>> {
+        let key = (address.to_owned(), subject.to_owned());
+        self.0.lock().get(&key)?.known.value.clone()
+    }
+
+    fn invalidate(&self, subject: &str) {
+        self.0.lock().retain(|key, _| key.1 != subject);
+    }
+
+    async fn get<F>(
+        &self,
+        look: &CacheReader,
+        address: &str,
+        subject: &str,
+        fresh: Duration,
+        ask: impl FnOnce(AdminClient) -> F,
+    ) -> Cached<T>
+    where
+        F: Future<Output = Result<T, AdminError>> + Send + 'static,
+    {
+        let key = (address.to_owned(), subject.to_owned());
+        let waiting = {
+            let mut entries = self.0.lock();
+            let now = Instant::now();
+            if !entries.contains_key(&key) {
+                entries.retain(|_, entry| now - entry.used < EVICT_AFTER);
+            }
+            let entry = entries.entry(key.clone()).or_insert_with(|| CacheEntry {
+                known: Cached::default(),
+                asked: None,
+                used: now,
+                running: None,
+            });
+            entry.used = now;
+            if entry.running.is_none() && entry.asked.is_none_or(|asked| now - asked >= fresh) {
+                let (done, running) = watch::channel(());
+                entry.asked = Some(now);
+                entry.running = Some(running);
+                let (memo, servers, key) = (self.0.clone(), look.servers.clone(), key.clone());
+                let question = ask(servers.admin.clone());
+                tokio::spawn(async move {
+                    let answer = servers.request(&key.0, question).await;
+                    if let Some(entry) = memo.lock().get_mut(&key) {
+                        entry.known.update(answer);
+                        entry.running = None;
+                    }
+                    drop(done);
+                });
+            }
+            // Nobody waits for a server that did not answer last time.
+            let silent = entry.known.failure.is_some();
+            entry.running.clone().filter(|_| !silent)
+        };
+        if let Some(mut running) = waiting {
+            let _ = tokio::time::timeout_at(look.until, running.changed()).await;
+        }
+        let entries = self.0.lock();
+        let Some(entry) = entries.get(&key) else {
+            return Cached::default();
+        };
+        let age = now_ms().saturating_sub(entry.known.at_ms);
+        if entry.running.is_some()
+            && u128::try_from(age).unwrap_or(0) > (fresh + STALE_AFTER).as_millis()
+        {
+            // The server may be gone since.
+            return Cached {
+                failure: entry.known.failure.clone(),
+                refused: entry.known.refused,
+                ..Cached::default()
+            };
+        }
+        entry.known.clone()
+    }
+}
+
+impl<T> Cached<T> {
+    fn update(&mut self, answer: Result<T, FetchError>) {
+        match answer {
+            Ok(value) => {
+                let last = self.value.take().map(|value| (self.at_ms, value));
+                self.before = last;
+                self.value = Some(Arc::new(value));
+                self.at_ms = now_ms();
+                self.failure = None;
+                self.refused = false;
+            }
+            // An old figure would look like a current one.
+            Err(failure) => {
+                *self = Self {
+                    failure: Some(failure.why),
+                    refused: failure.refused,
+                    ..Self::default()
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+/// The connections, and their limits.
+struct ThrottledAdmin {
+    admin: AdminClient,
+    all: Semaphore,
+    each: Mutex<HashMap<String, Arc<Semaphore>>>,
+    /// Servers that did not answer, and when.
+    silent: Mutex<HashMap<String, (Instant, String)>>,
+}
+
+impl ThrottledAdmin {
+    async fn request<T>(
+        &self,
+        address: &str,
+        question: impl Future<Output = Result<T, AdminError>>,
+    ) -> Result<T, FetchError> {
+        let silent = |why: String| FetchError {
+            why,
+            refused: false,
+        };
+        let each = self
+            .each
+            .lock()
+            .entry(address.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS_PER_SERVER)))
+            .clone();
+        // The permits of one server come first, so that a slow one does not hold those of all.
+        let _one = each.acquire().await.map_err(|e| silent(e.to_string()))?;
+        if let Some((when, why)) = self.silent.lock().get(address)
+            && when.elapsed() < RETRY_BACKOFF
+        {
+            return Err(silent(why.clone()));
+        }
+        let _all = self
+            .all
+            .acquire()
+            .await
+            .map_err(|e| silent(e.to_string()))?;
+        match question.await {
+            Ok(value) => {
+                self.silent.lock().remove(address);
+                Ok(value)
+            }
+            Err(error) => {
+                let why = error.to_string();
+                if error.code().is_none() && !address.is_empty() {
+                    let entry = (Instant::now(), why.clone());
+                    self.silent.lock().insert(address.to_owned(), entry);
+                }
+                Err(FetchError {
+                    why,
+                    refused: error.code().is_some(),
+                })
+            }
+        }
+    }
+}
+
+/// What a broker says of itself.
+#[derive(Debug, Default)]
+pub(crate) struct BrokerReport {
+    pub(crate) figures: BTreeMap<String, String>,
+    pub(crate) replication: Option<HARuntimeInfo>,
+    pub(crate) election: Option<DLedgerStatus>,
+}
+
+/// What one broker knows of a consumer group.
+#[derive(Debug, Default)]
+pub(crate) struct ConsumeProgress {
+    pub(crate) stats: ConsumeStats,
+    /// For how long the next message of a queue has been waiting, in milliseconds.
+    pub(crate) waits: MessageQueueMap<i64>,
+}
+
+/// Messages that a broker holds back.
+#[derive(Debug, Default)]
+pub(crate) struct PendingMessageStats {
+    /// Those with a delivery time, by topic; `None` if the broker has no timers.
+    pub(crate) timers: Option<BTreeMap<String, i64>>,
+    /// The queues of all levels, also with messages that were delivered; `None` if no message ever had one.
+    pub(crate) levels: Option<TopicStatsTable>,
+    /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the configuration.
+    pub(crate) delays: Option<String>,
+    /// Up to where the transactions of each queue are decided.
+    pub(crate) transactions: Option<ConsumeStats>,
+}
+
+/// What name servers have said of each broker group last, and when. They forget a broker that is down. Its row must not disappear
+/// with it.
+#[derive(Default)]
+struct RecentBrokerGroups(BTreeMap<String, (Instant, BrokerData)>);
+
+impl RecentBrokerGroups {
+    /// Adds the groups that have disappeared a short time ago.
+    fn complete(&mut self, info: &mut ClusterInfo, now: Instant) {
+        for (name, data) in &info.broker_addr_table {
+            self.0.insert(name.clone(), (now, data.clone()));
+        }
+        self.0.retain(|_, (at, _)| now - *at < EVICT_AFTER);
+        for (name, (_, data)) in &self.0 {
+            if !info.broker_addr_table.contains_key(name) {
+                let cluster = info.cluster_addr_table.entry(data.cluster.clone());
+                cluster.or_default().insert(name.clone());
+                info.broker_addr_table.insert(name.clone(), data.clone());
+            }
+        }
+    }
+}
+
+/// All answers of one cluster.
+pub(crate) struct ClusterCache {
+    servers: Arc<ThrottledAdmin>,
+    table: TtlCache<ClusterInfo>,
+    listed: Mutex<RecentBrokerGroups>,
+    reports: TtlCache<BrokerReport>,
+    topics: TtlCache<BTreeSet<String>>,
+    routes: TtlCache<Option<TopicRouteData>>,
+    topic_configs: TtlCache<Option<TopicConfig>>,
+    topic_stats: TtlCache<TopicStatsTable>,
+    groups_of: TtlCache<BTreeSet<String>>,
+    groups: TtlCache<(DataVersion, BTreeSet<String>)>,
+    group_configs: TtlCache<Option<SubscriptionGroupConfig>>,
+    progress: TtlCache<ConsumeProgress>,
+    members: TtlCache<Option<ConsumerConnection>>,
+    running: TtlCache<ConsumerRunningInfo>,
+    producers: TtlCache<ProducerTableInfo>,
+    held: TtlCache<PendingMessageStats>,
+    searches: TtlCache<BTreeMap<String, String>>,
+    newest: TtlCache<Vec<String>>,
+    trends: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
+}
+
+/// One page's view of the answers, with its time limit.
+pub(crate) struct CacheReader {
+    servers: Arc<ThrottledAdmin>,
+    cluster: Arc<ClusterCache>,
+    until: tokio::time::Instant,
+}
+
+impl ClusterCache {
+    pub(crate) fn new(admin: AdminClient) -> Self {
+        Self {
+            servers: Arc::new(ThrottledAdmin {
+                admin,
+                all: Semaphore::new(MAX_REQUESTS),
+                each: Mutex::default(),
+                silent: Mutex::default(),
+            }),
+            table: TtlCache::default(),
+            listed: Mutex::default(),
+            reports: TtlCache::default(),
+            topics: TtlCache::default(),
+            routes: TtlCache::default(),
+            topic_configs: TtlCache::default(),
+            topic_stats: TtlCache::default(),
+            groups_of: TtlCache::default(),
+            groups: TtlCache::default(),
+            group_configs: TtlCache::default(),
+            progress: TtlCache::default(),
+            members: TtlCache::default(),
+            running: TtlCache::default(),
+            producers: TtlCache::default(),
+            held: TtlCache::default(),
+            searches: TtlCache::default(),
+            newest: TtlCache::default(),
+            trends: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn reader(self: &Arc<Self>) -> CacheReader {
+        CacheReader {
+            servers: self.servers.clone(),
+            cluster: self.clone(),
+            until: tokio::time::Instant::now() + PAGE_WAIT,
+        }
+    }
+
+    /// For changes and for messages, which are not shared.
+    pub(crate) fn admin(&self) -> &AdminClient {
+        &self.servers.admin
+    }
+
+    /// The next page asks again about a topic or a group that was just changed.
+    pub(crate) fn invalidate(&self, subject: &str) {
+        self.searches.invalidate("");
+        self.topics.invalidate("");
+        self.groups.invalidate("");
+        self.routes.invalidate(subject);
+        self.topic_configs.invalidate(subject);
+        self.topic_stats.invalidate(subject);
+        self.group_configs.invalidate(subject);
+        self.progress.invalidate(subject);
+    }
+}
+
+/// Delayed messages of 4.x lie here, one queue for each level.
+pub(crate) const DELAY_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
+/// The group and the topic of transactions that are not decided yet.
+const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
+pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
+/// Name servers keep the searches of all users in this namespace.
+pub(crate) const SEARCHES: &str = "CONSOLE_SEARCHES";
+
+/// The key of what name servers answer. [`AdminClient`] chooses one that answers.
+const NAME_SERVERS: &str = "";
+
+impl CacheReader {
+    pub(crate) async fn cluster_info(&self) -> Cached<ClusterInfo> {
+        let cluster = Arc::clone(&self.cluster);
+        let ask = |admin: AdminClient| async move {
+            let mut info = admin.cluster_info().await?;
+            cluster.listed.lock().complete(&mut info, Instant::now());
+            Ok(info)
+        };
+        self.cluster
+            .table
+            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .await
+    }
+
+    /// Names and addresses of the masters. Fails if no name server answers, or none knows a broker.
+    pub(crate) async fn masters(&self) -> Result<Vec<(String, String)>, String> {
+        let known = self.cluster_info().await;
+        match known.value {
+            Some(table) if table.broker_addr_table.is_empty() => {
+                Err("No broker is registered with the name servers.".to_owned())
+            }
+            Some(table) => Ok(masters(&table.broker_addr_table).into_iter().collect()),
+            None => Err(known.failure.unwrap_or_default()),
+        }
+    }
+
+    /// The state of one of so many brokers.
+    pub(crate) async fn report(&self, address: &str, brokers: usize) -> Cached<BrokerReport> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move {
+            let (figures, replication, election) = futures::join!(
+                admin.broker_runtime_info(&broker),
+                admin.ha_status(&broker),
+                admin.dledger_status(&broker),
+            );
+            // Older brokers do not know the last two requests, and others have no elections.
+            Ok(BrokerReport {
+                figures: figures?,
+                replication: replication.ok(),
+                election: election.ok(),
+            })
+        };
+        self.cluster
+            .reports
+            .get(self, address, "", cluster_wide_ttl(brokers, 3), ask)
+            .await
+    }
+
+    pub(crate) async fn topics(&self) -> Cached<BTreeSet<String>> {
+        let ask = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
+        self.cluster
+            .topics
+            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .await
+    }
+
+    pub(crate) async fn route(&self, topic: &str) -> Cached<Option<TopicRouteData>> {
+        let name = topic.to_owned();
+        let ask = |admin: AdminClient| async move { admin.topic_route(&name).await };
+        let last = self.cluster.routes.last(NAME_SERVERS, topic);
+        let brokers = last.iter().flat_map(|route| &**route);
+        let mut addresses = brokers
+            .flat_map(|route| &route.broker_datas)
+            .flat_map(|data| data.broker_addrs.values());
+        // Another broker may have become master.
+        let is_doubtful = {
+            let silent = self.servers.silent.lock();
+            addresses.any(|address| silent.contains_key(address))
+        };
+        let fresh = if is_doubtful { DETAIL_TTL } else { LONG_TTL };
+        self.cluster
+            .routes
+            .get(self, NAME_SERVERS, topic, fresh, ask)
+            .await
+    }
+
+    pub(crate) async fn topic_config(
+        &self,
+        address: &str,
+        topic: &str,
+    ) -> Cached<Option<TopicConfig>> {
+        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let ask = |admin: AdminClient| async move { admin.topic_config(&broker, &name).await };
+        self.cluster
+            .topic_configs
+            .get(self, address, topic, LONG_TTL, ask)
+            .await
+    }
+
+    pub(crate) async fn topic_stats(
+        &self,
+        address: &str,
+        topic: &str,
+        fresh: Duration,
+    ) -> Cached<TopicStatsTable> {
+        let (broker, name) = (address.to_owned(), topic.to_owned());
+        let ask = |admin: AdminClient| async move { admin.topic_stats(&broker, &name).await };
+        self.cluster
+            .topic_stats
+            .get(self, address, topic, fresh, ask)
+            .await
+    }
+
+    /// The groups that consume a topic.
+    pub(crate) async fn groups_of(&self, topic: &str) -> BTreeSet<String> {
+        let masters = self.masters().await.unwrap_or_default();
+        let asked = masters.iter().map(|(_, address)| {
+            let (broker, name) = (address.clone(), topic.to_owned());
+            let ask = |admin: AdminClient| async move {
+                Ok(admin.topic_consume_by_who(&broker, &name).await?.group_list)
+            };
+            self.cluster
+                .groups_of
+                .get(self, address, topic, LONG_TTL, ask)
+        });
+        let known = join_all(asked).await;
+        let values = known.iter().filter_map(|known| known.value.as_ref());
+        values.flat_map(|groups| groups.iter().cloned()).collect()
+    }
+
+    /// The names of all groups, and the brokers that have not answered.
+    pub(crate) async fn groups(&self) -> Result<(BTreeSet<String>, MissingBrokers), String> {
+        let masters = self.masters().await?;
+        let asked = masters.iter().map(|(_, address)| {
+            let broker = address.clone();
+            let last = self.cluster.groups.last(address, "");
+            let ask = |admin: AdminClient| async move {
+                let version = last.as_ref().map(|last| last.0);
+                match (
+                    admin.changed_subscription_groups(&broker, version).await?,
+                    last,
+                ) {
+                    (Some(new), _) => Ok((
+                        new.data_version,
+                        new.subscription_group_table.into_keys().collect(),
+                    )),
+                    (None, Some(last)) => Ok((last.0, last.1.clone())),
+                    (None, None) => Ok((DataVersion::default(), BTreeSet::new())),
+                }
+            };
+            self.cluster.groups.get(self, address, "", LIST_TTL, ask)
+        });
+        let known = join_all(asked).await;
+        let values = known.iter().filter_map(|known| known.value.as_ref());
+        let names = values.flat_map(|groups| groups.1.iter().cloned()).collect();
+        let brokers = masters.iter().map(|(broker, _)| broker);
+        Ok((names, MissingBrokers::of(brokers.zip(&known))))
+    }
+
+    pub(crate) async fn group_config(
+        &self,
+        address: &str,
+        group: &str,
+    ) -> Cached<Option<SubscriptionGroupConfig>> {
+        let (broker, name) = (address.to_owned(), group.to_owned());
+        let ask =
+            |admin: AdminClient| async move { admin.subscription_group(&broker, &name).await };
+        self.cluster
+            .group_configs
+            .get(self, address, group, LONG_TTL, ask)
+            .await
+    }
+
+    pub(crate) async fn progress(
+        &self,
+        address: &str,
+        group: &str,
+        fresh: Duration,
+    ) -> Cached<ConsumeProgress> {
+        let (broker, name) = (address.to_owned(), group.to_owned());
+        let ask = |admin: AdminClient| async move { progress(&admin, &broker, &name).await };
+        self.cluster
+            .progress
+            .get(self, address, group, fresh, ask)
+            .await
+    }
+
+    /// The connected consumers of a group; `None` within the answer if there are none.
+    pub(crate) async fn members(
+        &self,
+        address: &str,
+        group: &str,
+        fresh: Duration,
+    ) -> Cached<Option<ConsumerConnection>> {
+        let (broker, name) = (address.to_owned(), group.to_owned());
+        let ask =
+            |admin: AdminClient| async move { admin.consumer_connection(&broker, &name).await };
+        self.cluster
+            .members
+            .get(self, address, group, fresh, ask)
+            .await
+    }
+
+    /// What a consumer says of itself, through a broker that it is connected to.
+    pub(crate) async fn consumer_running_info(
+        &self,
+        address: &str,
+        group: &str,
+        client: &str,
+    ) -> Cached<ConsumerRunningInfo> {
+        let (broker, name, id) = (address.to_owned(), group.to_owned(), client.to_owned());
+        let ask = |admin: AdminClient| async move {
+            let told = admin.consumer_running_info(&broker, &name, &id, false);
+            // If the client is slow, this says nothing about its broker.
+            told.await.map_err(|error| match error {
+                AdminError::Refused { .. } => error,
+                other => AdminError::Refused {
+                    address: id.clone(),
+                    code: response_code::SYSTEM_ERROR,
+                    remark: other.to_string(),
+                },
+            })
+        };
+        let subject = format!("{group}\n{client}");
+        self.cluster
+            .running
+            .get(self, address, &subject, DETAIL_TTL, ask)
+            .await
+    }
+
+    /// The producers of one of so many brokers.
+    pub(crate) async fn producers(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> Cached<ProducerTableInfo> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move { admin.producers(&broker).await };
+        self.cluster
+            .producers
+            .get(self, address, "", cluster_wide_ttl(brokers, 1), ask)
+            .await
+    }
+
+    /// What one of so many brokers holds back.
+    pub(crate) async fn pending_messages(
+        &self,
+        address: &str,
+        brokers: usize,
+    ) -> Cached<PendingMessageStats> {
+        let broker = address.to_owned();
+        let ask = |admin: AdminClient| async move {
+            let (timers, levels, config, transactions) = futures::join!(
+                admin.timer_metrics(&broker),
+                admin.topic_stats(&broker, DELAY_TOPIC),
+                admin.broker_config(&broker),
+                admin.consume_stats(&broker, TRANSACTION_CHECKS, Some(HALF_TOPIC)),
+            );
+            let timers = unless_forbidden(timers)?;
+            Ok(PendingMessageStats {
+                timers: timers
+                    .map(|topics| topics.into_iter().map(|(t, m)| (t, m.count)).collect()),
+                levels: unless_forbidden(levels)?,
+                delays: config
+                    .ok()
+                    .and_then(|c| c.values.get("messageDelayLevel").cloned()),
+                transactions: unless_forbidden(transactions)?,
+            })
+        };
+        self.cluster
+            .held
+            .get(self, address, "", cluster_wide_ttl(brokers, 4), ask)
+            .await
+    }
+
+    /// Searches that somebody has kept, by name.
+    pub(crate) async fn saved_searches(&self) -> Cached<BTreeMap<String, String>> {
+        let ask = |admin: AdminClient| async move { admin.kv_list(SEARCHES).await };
+        self.cluster
+            .searches
+            .get(self, NAME_SERVERS, "", DETAIL_TTL, ask)
+            .await
+    }
+
+    /// The tags of the newest messages of a queue.
+    pub(crate) async fn newest_tags(
+        &self,
+        address: &str,
+        queue: &MessageQueue,
+    ) -> Cached<Vec<String>> {
+        const MESSAGES: i32 = 32;
+        let (broker, asked) = (address.to_owned(), queue.clone());
+        let ask = |admin: AdminClient| async move {
+            let (topic, id) = (&asked.topic, asked.queue_id);
+            let end = admin.max_offset(&broker, topic, id).await?;
+            let from = (end - i64::from(MESSAGES)).max(0);
+            let (found, _) = admin.pull(&broker, topic, id, from, MESSAGES).await?;
+            let tag = |m: &admin::MessageExt| m.properties.get(property::TAGS).cloned();
+            Ok(found
+                .iter()
+                .map(|message| tag(message).unwrap_or_default())
+                .collect())
+        };
+        let subject = format!("{}\n{}", queue.topic, queue.queue_id);
+        self.cluster
+            .newest
+            .get(self, address, &subject, LONG_TTL, ask)
+            .await
+    }
+
+    /// Adds a value to a trend, and returns the trend: times in milliseconds, and values.
+    pub(crate) fn trend(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
+        let mut trends = self.cluster.trends.lock();
+        let now = now_ms();
+        if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
+            let forget = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
+            trends.retain(|_, points| points.back().is_some_and(|last| now - last.0 < forget));
+            if trends.len() >= MAX_TRENDS {
+                return Vec::new();
+            }
+        }
+        let points = trends.entry(name).or_default();
+        let apart = i64::try_from(DETAIL_TTL.as_millis()).unwrap_or(0);
+        if let Some(value) = value
+            && points.back().is_none_or(|last| now - last.0 >= apart)
+        {
+            points.push_back((now, value));
+            if points.len() > MAX_POINTS {
+                points.pop_front();
+            }
+        }
+        points.iter().copied().collect()
+    }
+}
+
+/// A broker that refuses a question has nothing of this kind, unless the user has no permission to ask.
+fn unless_forbidden<T>(answer: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
+    match answer {
+        Ok(value) => Ok(Some(value)),
+        Err(AdminError::Refused { code, .. }) if code != response_code::NO_PERMISSION => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+async fn progress(
+    admin: &AdminClient,
+    broker: &str,
+    group: &str,
+) -> Result<ConsumeProgress, AdminError> {
+    let stats = match admin.consume_stats(broker, group, None).await {
+        Ok(stats) => stats,
+        // This broker does not know the group.
+        Err(AdminError::Refused {
+            code:
+                response_code::CONSUMER_NOT_ONLINE
+                | response_code::SUBSCRIPTION_GROUP_NOT_EXIST
+                | response_code::TOPIC_NOT_EXIST,
+            ..
+        }) => ConsumeStats::default(),
+        Err(error) => return Err(error),
+    };
+    let behind: BTreeSet<&String> = stats
+        .offset_table
+        .iter()
+        .filter(|(_, offsets)| offsets.lag() > 0)
+        .map(|(queue, _)| &queue.topic)
+        .collect();
+    let spans = behind
+        .into_iter()
+        .take(MAX_TIMED_TOPICS)
+        .map(|topic| admin.consume_time_span(broker, group, topic));
+    let now = now_ms();
+    let waits = join_all(spans)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        // If the next message is deleted already, brokers subtract −1 from the current time.
+        .filter(|span| (0..now).contains(&span.delay_time))
+        .map(|span| (span.message_queue, span.delay_time))
+        .collect();
+    Ok(ConsumeProgress { stats, waits })
+}

@@ -1,0 +1,492 @@
+//! Why a consumer group does not consume, or not everything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use protocol::body::{ConsumerRunningInfo, MessageModel, MessageQueue, SubscriptionData};
+use serde::Serialize;
+
+use super::RETRY_PREFIX;
+use super::groups::QueueProgressRow;
+
+/// A consumer that has done nothing for this time although it could is reported (upstream:
+/// `ConsumerRunningInfo.analyzeProcessQueue`).
+const IDLE_MS: i64 = 60_000;
+/// Names that a finding lists.
+const MAX_NAMED: usize = 6;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum FindingSeverity {
+    /// Messages are not consumed because of this.
+    Problem,
+    /// This can be intended.
+    Note,
+}
+
+/// One reason. `{}` in `text` stands for the next of `values`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DiagnosisFinding {
+    pub(crate) reason: &'static str,
+    pub(crate) level: FindingSeverity,
+    pub(crate) text: &'static str,
+    pub(crate) values: Vec<String>,
+}
+
+/// All sentences, for the test of translations.
+#[cfg(test)]
+pub(crate) const TEXTS: &[&str] = &[
+    SILENT, OFFLINE, DISABLED, DIFFERENT, UNREAD, IDLE, UNLOCKED, FAILING, FAILED, BLOCKED, PAUSED,
+    FILTERED, RETRYING,
+];
+
+const SILENT: &str =
+    "There is no answer from {}. If it is down, nobody can consume what it stores.";
+const OFFLINE: &str = "No member is connected, so nobody consumes.";
+const DISABLED: &str = "Consuming is switched off for this group on {} (consumeEnable=false).";
+const DIFFERENT: &str = "Members subscribe differently to {}: {}. Brokers use only the latest subscription, so members lose messages. Use another group for each subscription.";
+const UNREAD: &str = "No member reads {}. Members may still be dividing the queues among themselves; if this stays, some of them see different members or brokers.";
+const IDLE: &str = "{} has no queue: there are more members than queues. Add queues to the topic, or remove members.";
+const UNLOCKED: &str = "{} consumes in order, but does not hold the lock of {}. Another member may still have it, for at most a minute.";
+const FAILING: &str = "{} gets the same message of {} again and again, because its code fails. With ordered consumption, the queue waits for it.";
+const FAILED: &str = "{} fails to consume messages of {}. They come again later, and become dead letters after too many failures.";
+const BLOCKED: &str =
+    "{} has messages of {}, but has finished none for {} s. Its code hangs or is very slow.";
+const PAUSED: &str =
+    "{} has not asked for messages of {} for {} s. It is paused, or is waiting for its own code.";
+const FILTERED: &str = "None of the newest messages of {} has a tag that the group wants. It wants {}; the messages have {}.";
+const RETRYING: &str = "{} messages have failed and wait to be consumed again.";
+
+pub(crate) struct DiagnosisInput<'a> {
+    pub(crate) now_ms: i64,
+    pub(crate) model: Option<MessageModel>,
+    /// Connected clients, with their own reports; `None` if a client gives none, as those that speak gRPC.
+    /// `None` as a whole if no broker has answered.
+    pub(crate) members: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
+    /// Brokers on which the group must not consume.
+    pub(crate) disabled: &'a [String],
+    /// Brokers that have not answered.
+    pub(crate) silent: &'a [String],
+    pub(crate) queues: &'a [QueueProgressRow],
+    pub(crate) subscriptions: &'a [SubscriptionData],
+    /// The tags of some of the newest messages, by topic.
+    pub(crate) newest_tags: &'a BTreeMap<String, Vec<String>>,
+}
+
+fn finding<const N: usize>(
+    reason: &'static str,
+    level: FindingSeverity,
+    text: &'static str,
+    values: [String; N],
+) -> DiagnosisFinding {
+    DiagnosisFinding {
+        reason,
+        level,
+        text,
+        values: values.into(),
+    }
+}
+
+/// Some names, and how many more there are.
+fn list(names: impl IntoIterator<Item = String>) -> String {
+    let names: Vec<String> = names.into_iter().collect();
+    let mut text = names[..names.len().min(MAX_NAMED)].join(", ");
+    if names.len() > MAX_NAMED {
+        text += &format!(" + {}", names.len() - MAX_NAMED);
+    }
+    text
+}
+
+fn name(queue: &MessageQueue) -> String {
+    format!("{} {}:{}", queue.topic, queue.broker_name, queue.queue_id)
+}
+
+pub(crate) fn findings(evidence: &DiagnosisInput<'_>) -> Vec<DiagnosisFinding> {
+    use FindingSeverity::{Note, Problem};
+
+    let mut found = Vec::new();
+    if !evidence.disabled.is_empty() {
+        let brokers = list(evidence.disabled.iter().cloned());
+        found.push(finding("disabled", Problem, DISABLED, [brokers]));
+    }
+    if !evidence.silent.is_empty() {
+        let brokers = list(evidence.silent.iter().cloned());
+        found.push(finding("brokerSilent", Problem, SILENT, [brokers]));
+    }
+    let Some(members) = evidence.members else {
+        return found;
+    };
+    if members.is_empty() {
+        found.push(finding("noMember", Problem, OFFLINE, []));
+    }
+    found.extend(different_subscriptions(members));
+    found.extend(unread(evidence, members));
+    for (client, info) in members {
+        if let Some(info) = info {
+            stuck(evidence, client, info, &mut found);
+        }
+    }
+    for subscription in evidence.subscriptions {
+        let wanted = &subscription.tags_set;
+        let newest = evidence.newest_tags.get(&subscription.topic);
+        if let Some(newest) = newest.filter(|newest| !newest.is_empty())
+            && subscription.expression_type == "TAG"
+            && !wanted.is_empty()
+            && !wanted.contains("*")
+            && !newest.iter().any(|tag| wanted.contains(tag))
+        {
+            let have: BTreeSet<String> = newest
+                .iter()
+                .map(|tag| if tag.is_empty() { "–" } else { tag }.to_owned())
+                .collect();
+            let values = [
+                subscription.topic.clone(),
+                list(wanted.iter().cloned()),
+                list(have),
+            ];
+            found.push(finding("filtered", Note, FILTERED, values));
+        }
+    }
+    let retries = evidence
+        .queues
+        .iter()
+        .filter(|queue| queue.queue.topic.starts_with(RETRY_PREFIX));
+    let retries: i64 = retries.map(|queue| queue.lag).sum();
+    if retries > 0 {
+        found.push(finding("retrying", Note, RETRYING, [retries.to_string()]));
+    }
+    found
+}
+
+fn different_subscriptions(
+    members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
+) -> Option<DiagnosisFinding> {
+    let mut topics: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
+    let reports: Vec<&ConsumerRunningInfo> = members.values().flatten().collect();
+    for subscription in reports.iter().flat_map(|info| &info.subscription_set) {
+        *topics
+            .entry(&subscription.topic)
+            .or_default()
+            .entry(&subscription.sub_string)
+            .or_default() += 1;
+    }
+    let (topic, expressions) = topics.into_iter().find(|(topic, expressions)| {
+        // Members that do not subscribe to the topic at all count, too.
+        !topic.starts_with(RETRY_PREFIX) && expressions.values().max() != Some(&reports.len())
+    })?;
+    let missing = reports.len() - expressions.values().sum::<usize>();
+    let nothing = (missing > 0).then(|| format!("– ({missing})"));
+    let texts = expressions
+        .iter()
+        .map(|(expression, count)| format!("{expression} ({count})"));
+    let values = [topic.to_owned(), list(texts.chain(nothing))];
+    Some(finding(
+        "differentSubscriptions",
+        FindingSeverity::Problem,
+        DIFFERENT,
+        values,
+    ))
+}
+
+/// Queues without a member, and members without a queue. Only complete reports can tell.
+fn unread(
+    evidence: &DiagnosisInput<'_>,
+    members: &BTreeMap<String, Option<ConsumerRunningInfo>>,
+) -> Vec<DiagnosisFinding> {
+    let reports: Option<Vec<&ConsumerRunningInfo>> = members.values().map(Option::as_ref).collect();
+    let Some(reports) = reports.filter(|reports| !reports.is_empty()) else {
+        return Vec::new();
+    };
+    if evidence.model == Some(MessageModel::Broadcasting) {
+        return Vec::new();
+    }
+    let queues_of = |info: &ConsumerRunningInfo| {
+        let popped = info.mq_pop_table.iter().flat_map(|table| table.keys());
+        info.mq_table
+            .keys()
+            .chain(popped)
+            .cloned()
+            .collect::<BTreeSet<_>>()
+    };
+    let read: BTreeSet<MessageQueue> = reports.iter().flat_map(|info| queues_of(info)).collect();
+    let mut found = Vec::new();
+    let alone: Vec<String> = evidence
+        .queues
+        .iter()
+        .filter(|queue| !read.contains(&queue.queue))
+        .map(|queue| name(&queue.queue))
+        .collect();
+    if !alone.is_empty() {
+        found.push(finding(
+            "queueWithoutMember",
+            FindingSeverity::Problem,
+            UNREAD,
+            [list(alone)],
+        ));
+    }
+    let idle: Vec<String> = members
+        .iter()
+        .filter(|(_, info)| {
+            let info = info.as_ref();
+            info.is_some_and(|info| {
+                queues_of(info)
+                    .iter()
+                    .all(|q| q.topic.starts_with(RETRY_PREFIX))
+            })
+        })
+        .map(|(client, _)| client.clone())
+        .collect();
+    if !idle.is_empty() && idle.len() < members.len() {
+        found.push(finding(
+            "memberWithoutQueue",
+            FindingSeverity::Note,
+            IDLE,
+            [list(idle)],
+        ));
+    }
+    found
+}
+
+/// What one member cannot continue with.
+fn stuck(
+    evidence: &DiagnosisInput<'_>,
+    client: &str,
+    info: &ConsumerRunningInfo,
+    found: &mut Vec<DiagnosisFinding>,
+) {
+    let property = |name: &str| info.properties.get(name).map(String::as_str);
+    if property("PROP_CONSUME_TYPE") != Some("CONSUME_PASSIVELY") {
+        return;
+    }
+    let in_order = property("PROP_CONSUMEORDERLY") == Some("true");
+    let since = |at: i64| evidence.now_ms - at;
+    let (mut unlocked, mut failing, mut failed, mut blocked, mut paused) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (queue, state) in info.mq_table.iter() {
+        let known = evidence.queues.iter().find(|known| known.queue == *queue);
+        let (lag, moved) = known.map_or((0, None), |known| (known.lag, known.moved));
+        let fails = info
+            .status_table
+            .get(&queue.topic)
+            .is_some_and(|status| status.consume_failed_tps > 0.0);
+        if in_order && !state.locked {
+            unlocked.push((queue, since(state.last_lock_timestamp)));
+        } else if in_order && fails && lag > 0 && moved == Some(false) {
+            failing.push((queue, 0));
+        } else if state.cached_msg_count > 0 && since(state.last_consume_timestamp) > IDLE_MS {
+            blocked.push((queue, since(state.last_consume_timestamp)));
+        } else if lag > 0
+            && state.cached_msg_count == 0
+            && since(state.last_pull_timestamp) > IDLE_MS
+        {
+            paused.push((queue, since(state.last_pull_timestamp)));
+        } else if !in_order && fails {
+            failed.push((queue, 0));
+        }
+    }
+    let cases = [
+        ("locked", UNLOCKED, unlocked),
+        ("retryingTheSame", FAILING, failing),
+        ("failing", FAILED, failed),
+        ("blocked", BLOCKED, blocked),
+        ("paused", PAUSED, paused),
+    ];
+    for (reason, text, queues) in cases {
+        let Some(longest) = queues.iter().map(|(_, ms)| *ms).max() else {
+            continue;
+        };
+        let mut values = vec![
+            client.to_owned(),
+            list(queues.iter().map(|(queue, _)| name(queue))),
+        ];
+        if text.matches("{}").count() > values.len() {
+            values.push((longest / 1000).to_string());
+        }
+        found.push(DiagnosisFinding {
+            reason,
+            level: FindingSeverity::Problem,
+            text,
+            values,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::body::{ConsumeStatus, ProcessQueueInfo};
+
+    use super::*;
+
+    const NOW: i64 = 1_000_000;
+
+    fn queue(id: i32, lag: i64, moved: Option<bool>) -> QueueProgressRow {
+        QueueProgressRow {
+            queue: MessageQueue::new("T", "a", id),
+            lag,
+            moved,
+            ..QueueProgressRow::default()
+        }
+    }
+
+    /// A member that reads these queues without a problem.
+    fn member(queues: &[i32], expression: &str) -> ConsumerRunningInfo {
+        let state = ProcessQueueInfo {
+            locked: true,
+            last_pull_timestamp: NOW,
+            last_consume_timestamp: NOW,
+            ..ProcessQueueInfo::default()
+        };
+        ConsumerRunningInfo {
+            properties: BTreeMap::from([(
+                "PROP_CONSUME_TYPE".to_owned(),
+                "CONSUME_PASSIVELY".to_owned(),
+            )]),
+            subscription_set: vec![SubscriptionData {
+                topic: "T".to_owned(),
+                sub_string: expression.to_owned(),
+                ..SubscriptionData::default()
+            }],
+            mq_table: queues
+                .iter()
+                .map(|id| (MessageQueue::new("T", "a", *id), state.clone()))
+                .collect(),
+            ..ConsumerRunningInfo::default()
+        }
+    }
+
+    fn reasons(
+        members: &[(&str, Option<ConsumerRunningInfo>)],
+        queues: &[QueueProgressRow],
+    ) -> Vec<&'static str> {
+        let members = members
+            .iter()
+            .map(|(id, info)| ((*id).to_owned(), info.clone()))
+            .collect();
+        let evidence = DiagnosisInput {
+            now_ms: NOW,
+            model: Some(MessageModel::Clustering),
+            members: Some(&members),
+            disabled: &[],
+            silent: &[],
+            queues,
+            subscriptions: &[],
+            newest_tags: &BTreeMap::new(),
+        };
+        findings(&evidence)
+            .iter()
+            .map(|found| found.reason)
+            .collect()
+    }
+
+    #[test]
+    fn who_reads_what() {
+        let queues = [queue(0, 5, None), queue(1, 0, None)];
+        assert_eq!(reasons(&[], &queues), ["noMember"]);
+        assert!(reasons(&[("c1", Some(member(&[0, 1], "*")))], &queues).is_empty());
+        assert_eq!(
+            reasons(&[("c1", Some(member(&[0], "*")))], &queues),
+            ["queueWithoutMember"]
+        );
+        let two = |second| [("c1", Some(member(&[0, 1], "*"))), ("c2", second)];
+        assert_eq!(
+            reasons(&two(Some(member(&[], "*"))), &queues),
+            ["memberWithoutQueue"]
+        );
+        // A member that does not report may read anything.
+        assert!(reasons(&[("c1", Some(member(&[0], "*"))), ("c2", None)], &queues).is_empty());
+    }
+
+    #[test]
+    fn a_silent_broker_is_a_reason() {
+        let evidence = DiagnosisInput {
+            now_ms: NOW,
+            model: None,
+            members: None,
+            disabled: &[],
+            silent: &["broker-1".to_owned()],
+            queues: &[],
+            subscriptions: &[],
+            newest_tags: &BTreeMap::new(),
+        };
+        let found = findings(&evidence);
+        assert_eq!((found.len(), found[0].reason), (1, "brokerSilent"));
+        assert_eq!(found[0].values, ["broker-1"]);
+    }
+
+    #[test]
+    fn members_that_subscribe_differently_are_found() {
+        let queues = [queue(0, 0, None), queue(1, 0, None)];
+        let members = [
+            ("c1", Some(member(&[0], "A"))),
+            ("c2", Some(member(&[1], "B"))),
+        ];
+        assert_eq!(reasons(&members, &queues), ["differentSubscriptions"]);
+        let mut other = member(&[1], "A");
+        other.subscription_set[0].topic = "U".to_owned();
+        let members = [("c1", Some(member(&[0], "A"))), ("c2", Some(other))];
+        assert_eq!(reasons(&members, &queues), ["differentSubscriptions"]);
+    }
+
+    #[test]
+    fn a_member_that_cannot_continue() {
+        let with = |ordered: bool, change: &dyn Fn(&mut ProcessQueueInfo)| {
+            let mut info = member(&[0], "*");
+            info.mq_table.values_mut().for_each(change);
+            info.properties
+                .insert("PROP_CONSUMEORDERLY".to_owned(), ordered.to_string());
+            info.status_table.insert(
+                "T".to_owned(),
+                ConsumeStatus {
+                    consume_failed_tps: 1.0,
+                    ..ConsumeStatus::default()
+                },
+            );
+            [("c1", Some(info))]
+        };
+        let still = [queue(0, 9, Some(false))];
+        assert_eq!(
+            reasons(&with(true, &|q| q.locked = false), &still),
+            ["locked"]
+        );
+        assert_eq!(reasons(&with(true, &|_| ()), &still), ["retryingTheSame"]);
+        let hanging = |q: &mut ProcessQueueInfo| {
+            q.cached_msg_count = 3;
+            q.last_consume_timestamp = NOW - 90_000;
+        };
+        assert_eq!(reasons(&with(false, &hanging), &still), ["blocked"]);
+        let asleep = |q: &mut ProcessQueueInfo| q.last_pull_timestamp = NOW - 90_000;
+        assert_eq!(reasons(&with(false, &asleep), &still), ["paused"]);
+        // Nothing to read: a queue that is not asked for is no problem. Failed messages wait in another topic.
+        assert_eq!(
+            reasons(&with(false, &asleep), &[queue(0, 0, Some(false))]),
+            ["failing"]
+        );
+    }
+
+    #[test]
+    fn tags_that_nobody_sends() {
+        let wants = |tag: &str| {
+            let subscription = SubscriptionData {
+                topic: "T".to_owned(),
+                tags_set: BTreeSet::from([tag.to_owned()]),
+                ..SubscriptionData::default()
+            };
+            let evidence = DiagnosisInput {
+                now_ms: NOW,
+                model: None,
+                members: Some(&BTreeMap::from([("c".to_owned(), None)])),
+                disabled: &[],
+                silent: &[],
+                queues: &[],
+                subscriptions: &[subscription],
+                newest_tags: &BTreeMap::from([(
+                    "T".to_owned(),
+                    vec!["A".to_owned(), String::new()],
+                )]),
+            };
+            findings(&evidence)
+        };
+        assert!(wants("A").is_empty() && wants("*").is_empty());
+        assert_eq!(wants("B")[0].values, ["T", "B", "A, –"]);
+    }
+}

@@ -1,0 +1,215 @@
+//! Messages that brokers hold back: until their delivery time, or until their transaction is decided.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::cache::{BrokerReport, DELAY_TOPIC, HALF_TOPIC, MissingBrokers, PendingMessageStats};
+
+#[derive(Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PendingMessagesPage {
+    /// Whether a broker has timers; `None` if none of those that answer has them, and others are silent.
+    pub(crate) timers: Option<bool>,
+    /// With a delivery time; `None` if nothing is known of them, because a broker has not answered.
+    pub(crate) topics: Option<Vec<TimerTopicRow>>,
+    /// With a delay level. Levels without messages are left out. `None` as for `topics`.
+    pub(crate) levels: Option<Vec<DelayLevelRow>>,
+    pub(crate) transactions: Vec<PendingTransactionsRow>,
+    #[serde(flatten)]
+    pub(crate) missing: MissingBrokers,
+    pub(crate) delay_topic: &'static str,
+    pub(crate) half_topic: &'static str,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TimerTopicRow {
+    pub(crate) name: String,
+    /// The sum over all brokers; `None` if one has not answered.
+    pub(crate) messages: Option<i64>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct DelayLevelRow {
+    pub(crate) level: u32,
+    /// Such as `10s`; `None` if no broker says it.
+    pub(crate) delay: Option<String>,
+    /// The sum over all brokers; `None` if one has not answered.
+    pub(crate) messages: Option<i64>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PendingTransactionsRow {
+    pub(crate) broker: String,
+    /// Messages since the oldest undecided one. Some of them may be decided. `None` if the broker has not
+    /// answered.
+    pub(crate) at_most: Option<i64>,
+}
+
+/// What a master has answered. If it has not: whether it refuses to.
+pub(crate) type MasterResponses<'a> = Result<(&'a BrokerReport, &'a PendingMessageStats), bool>;
+
+/// `brokers`: by name.
+pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessagesPage {
+    let mut topics: BTreeMap<&str, i64> = BTreeMap::new();
+    let mut levels: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
+    let mut has_timers = false;
+    let mut page = PendingMessagesPage {
+        delay_topic: DELAY_TOPIC,
+        half_topic: HALF_TOPIC,
+        ..PendingMessagesPage::default()
+    };
+    for (name, answers) in brokers {
+        let (report, held) = match answers {
+            Ok(answers) => answers,
+            Err(refused) => {
+                page.missing.add(name, *refused);
+                page.transactions.push(PendingTransactionsRow {
+                    broker: name.clone(),
+                    at_most: None,
+                });
+                continue;
+            }
+        };
+        has_timers |= held.timers.is_some();
+        for (topic, count) in held.timers.iter().flatten() {
+            *topics.entry(topic).or_default() += count;
+        }
+        let delays: Vec<&str> = held.delays.iter().flat_map(|d| d.split(' ')).collect();
+        for (level, messages) in waiting(report, held) {
+            let (known, sum) = levels.entry(level).or_default();
+            *sum += messages;
+            let delay = delays.get(level.saturating_sub(1) as usize);
+            *known = known.take().or(delay.map(|delay| (*delay).to_owned()));
+        }
+        let transactions = held.transactions.iter();
+        let undecided = transactions.flat_map(|stats| stats.offset_table.iter());
+        let at_most = undecided.map(|(_, offsets)| offsets.lag()).sum();
+        if at_most > 0 {
+            page.transactions.push(PendingTransactionsRow {
+                broker: name.clone(),
+                at_most: Some(at_most),
+            });
+        }
+    }
+    let complete = page.missing.silent.is_empty();
+    let topics = topics.into_iter().filter(|(_, messages)| *messages > 0);
+    let topics: Vec<TimerTopicRow> = topics
+        .map(|(name, messages)| TimerTopicRow {
+            name: name.to_owned(),
+            messages: complete.then_some(messages),
+        })
+        .collect();
+    let levels = levels
+        .into_iter()
+        .filter(|(_, (_, messages))| *messages > 0);
+    let levels: Vec<DelayLevelRow> = levels
+        .map(|(level, (delay, messages))| DelayLevelRow {
+            level,
+            delay,
+            messages: complete.then_some(messages),
+        })
+        .collect();
+    page.timers = (complete || has_timers).then_some(has_timers);
+    page.topics = (complete || !topics.is_empty()).then_some(topics);
+    page.levels = (complete || !levels.is_empty()).then_some(levels);
+    page
+}
+
+/// The messages of each level that wait. A broker tells the progress of a level, as
+/// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only when it has delivered one of its messages.
+fn waiting(report: &BrokerReport, held: &PendingMessageStats) -> impl Iterator<Item = (u32, i64)> {
+    let queues = held
+        .levels
+        .iter()
+        .flat_map(|levels| levels.offset_table.iter());
+    queues.filter_map(|(queue, offsets)| {
+        let level = u32::try_from(queue.queue_id).ok()? + 1;
+        let key = format!("scheduleMessageOffset_{level}");
+        let delivered = report
+            .figures
+            .get(&key)
+            .and_then(|value| value.split(',').next());
+        let delivered = delivered.and_then(|text| text.parse().ok()).unwrap_or(0);
+        let waiting = offsets.max_offset - offsets.min_offset.max(delivered);
+        Some((level, waiting.max(0)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use protocol::body::{MessageQueue, TopicOffset, TopicStatsTable};
+
+    use super::*;
+
+    #[test]
+    fn sums_are_over_all_masters_or_unknown() {
+        let report = BrokerReport {
+            figures: [("scheduleMessageOffset_2", "5,9"), ("runtime", "1")]
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into(),
+            ..BrokerReport::default()
+        };
+        let queue = |id, min_offset, max_offset| {
+            let offsets = TopicOffset {
+                min_offset,
+                max_offset,
+                ..TopicOffset::default()
+            };
+            (MessageQueue::new(DELAY_TOPIC, "a", id), offsets)
+        };
+        // Level 2 has delivered 5 messages, the first 3 of level 4 are deleted, and level 3 never had one.
+        let levels = TopicStatsTable {
+            offset_table: [queue(1, 0, 9), queue(2, 0, 0), queue(3, 3, 5)]
+                .into_iter()
+                .collect(),
+            ..TopicStatsTable::default()
+        };
+        let held = PendingMessageStats {
+            levels: Some(levels),
+            timers: Some([("orders".to_owned(), 2), ("old".to_owned(), 0)].into()),
+            delays: Some("1s 5s 10s".to_owned()),
+            transactions: None,
+        };
+        let old = PendingMessageStats::default();
+        let known = [
+            ("a".to_owned(), Ok((&report, &held))),
+            ("b".to_owned(), Ok((&report, &held))),
+            ("old".to_owned(), Ok((&report, &old))),
+        ];
+        let level = |level, delay: Option<&str>, messages| DelayLevelRow {
+            level,
+            delay: delay.map(str::to_owned),
+            messages,
+        };
+        let topic = |messages| TimerTopicRow {
+            name: "orders".to_owned(),
+            messages,
+        };
+        let whole = page(&known);
+        let levels = vec![level(2, Some("5s"), Some(8)), level(4, None, Some(4))];
+        assert_eq!(whole.levels, Some(levels));
+        assert_eq!(whole.topics, Some(vec![topic(Some(4))]));
+        assert_eq!((whole.timers, whole.transactions), (Some(true), vec![]));
+
+        // With a part missing, no sum is known, and nothing is said to be absent.
+        let silent = [("c".to_owned(), Err(false)), ("d".to_owned(), Err(true))];
+        let partly = page(&[&known[..], &silent].concat());
+        let levels = vec![level(2, Some("5s"), None), level(4, None, None)];
+        assert_eq!(partly.levels, Some(levels));
+        assert_eq!(partly.topics, Some(vec![topic(None)]));
+        let undecided = partly.transactions.iter();
+        let undecided: Vec<_> = undecided.map(|row| (&*row.broker, row.at_most)).collect();
+        assert_eq!(undecided, [("c", None), ("d", None)]);
+        assert_eq!(partly.missing.silent, ["c", "d"]);
+        assert_eq!(partly.missing.refused, ["d"]);
+        let nothing = page(&silent);
+        assert_eq!(
+            (nothing.timers, nothing.topics, nothing.levels),
+            (None, None, None)
+        );
+    }
+}

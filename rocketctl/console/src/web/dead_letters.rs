@@ -1,0 +1,246 @@
+//! Messages that a group failed to consume: retries and dead letters.
+
+use std::collections::BTreeSet;
+
+use admin::{MessageExt, publish_queues, send_to};
+use axum::extract::Path;
+use axum::response::Response;
+use futures::future::join_all;
+use protocol::message::{property, push_property};
+use serde::Serialize;
+
+use super::check_name;
+use super::messages::{find, read};
+use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
+use super::request_context::{PageError, RequestContext};
+use super::topics::{PRODUCER, encoded, route, stats};
+use crate::cache::{CacheReader, LIST_TTL};
+use crate::pages::messages::{MAX_CONTENT, SearchResults};
+use crate::pages::{DLQ_PREFIX, Pagination, RETRY_PREFIX, topics};
+
+/// Messages that are sent again at once.
+const MAX_SENT: usize = 500;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetterListPage {
+    #[serde(flatten)]
+    paged: Pagination,
+    groups: Vec<DeadLetterGroupRow>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetterGroupRow {
+    group: String,
+    /// `None` if the group has no such topic.
+    dead: Option<topics::TopicTotals>,
+    retries: Option<topics::TopicTotals>,
+}
+
+async fn sums(
+    look: &CacheReader,
+    names: &BTreeSet<String>,
+    topic: String,
+) -> Option<topics::TopicTotals> {
+    names.get(&topic)?;
+    let route = look.route(&topic).await.value?;
+    let route = route.as_ref().as_ref()?;
+    let stats = stats(look, route, &topic, LIST_TTL).await;
+    Some(topics::sums(
+        route.queue_datas.iter().map(|data| &data.broker_name),
+        &stats,
+    ))
+}
+
+pub(super) async fn list(visit: RequestContext) -> Response {
+    let look = visit.cluster.reader();
+    let known = look.topics().await;
+    let Some(names) = known.value else {
+        return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
+    };
+    // Each group has a topic for retries; it is interesting only if something has failed.
+    let groups = |kind: &'static str| {
+        names
+            .iter()
+            .filter_map(move |name| name.strip_prefix(kind).map(str::to_owned))
+    };
+    let all = !visit.get("all").is_empty();
+    let groups: BTreeSet<String> = groups(DLQ_PREFIX)
+        .chain(groups(RETRY_PREFIX).filter(|_| all))
+        .collect();
+    let paged = visit.paginate(groups.into_iter());
+    let rows = paged.names.iter().map(async |group| {
+        let (dead, retries) = futures::join!(
+            sums(&look, &names, format!("{DLQ_PREFIX}{group}")),
+            sums(&look, &names, format!("{RETRY_PREFIX}{group}"))
+        );
+        DeadLetterGroupRow {
+            group: group.clone(),
+            dead,
+            retries,
+        }
+    });
+    let groups = join_all(rows).await;
+    visit.show("letters.html", &DeadLetterListPage { paged, groups })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetterDetailPage {
+    group: String,
+    kind: &'static str,
+    topic: String,
+    #[serde(flatten)]
+    found: SearchResults,
+}
+
+pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> Response {
+    let (kind, prefix) = match visit.get("kind") {
+        "retries" => ("retries", RETRY_PREFIX),
+        _ => ("dead", DLQ_PREFIX),
+    };
+    let topic = format!("{prefix}{group}");
+    let look = visit.cluster.reader();
+    let found = match route(&look, &topic).await {
+        Ok(route) => find(&visit, &route, &topic).await,
+        // Nothing has failed yet.
+        Err(_) if check_name(&group).is_ok() && look.masters().await.is_ok() => Ok(SearchResults {
+            end: "complete",
+            ..SearchResults::default()
+        }),
+        Err(problem) => Err(problem),
+    };
+    match found {
+        Ok(found) => visit.show(
+            "dead.html",
+            &DeadLetterDetailPage {
+                group,
+                kind,
+                topic,
+                found,
+            },
+        ),
+        Err(problem) => problem.show(&visit),
+    }
+}
+
+/// Sends messages again: to their topic, or only to this group.
+pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -> Response {
+    let mut chosen: Vec<&str> = change.all("message").collect();
+    if chosen.is_empty() || chosen.len() > MAX_SENT {
+        return PageError::bad_request(format!("Choose 1 to {MAX_SENT} messages."))
+            .show(&change.visit);
+    }
+    if let Err(problem) = check_name(&group) {
+        return problem.show(&change.visit);
+    }
+    let for_all = change.get("target") == "topic";
+    let look = change.visit.cluster.reader();
+    // One after the other, so that they keep their order. The page has the newest first.
+    let place = |text: &str| {
+        let (queue, offset) = text.rsplit_once('/').unwrap_or_default();
+        (queue.to_owned(), offset.parse::<i64>().unwrap_or_default())
+    };
+    chosen.sort_by_key(|text| place(text));
+    let mut results = Vec::new();
+    for place in chosen {
+        let sent = resend_one(&change.visit, &look, &group, place, for_all).await;
+        results.push(MutationOutcome::new(place, sent));
+    }
+    let back = format!("/letters/{}", encoded(&group));
+    change.results(&MutationResultsPage::new(
+        "Send again",
+        &group,
+        back,
+        results,
+    ))
+}
+
+/// `place`: topic, broker, queue and offset, separated by slashes.
+async fn resend_one(
+    visit: &RequestContext,
+    look: &CacheReader,
+    group: &str,
+    place: &str,
+    for_all: bool,
+) -> Result<String, String> {
+    let parts: Vec<&str> = place.split('/').collect();
+    let [topic, broker, queue, offset] = parts[..] else {
+        return Err("This is no place of a message.".to_owned());
+    };
+    let number = |_| "This is no place of a message.".to_owned();
+    let place = (
+        topic.to_owned(),
+        broker.to_owned(),
+        queue.parse().map_err(number)?,
+        offset.parse().map_err(number)?,
+    );
+    let (_, message) = read(visit, look, &place)
+        .await
+        .map_err(|problem| problem.to_string())?;
+    let origin = message.properties.get(property::RETRY_TOPIC).cloned();
+    let origin = origin.ok_or("The message does not say which topic it came from.")?;
+    let target = if for_all {
+        origin.clone()
+    } else {
+        format!("{RETRY_PREFIX}{group}")
+    };
+    let to = route(look, &target)
+        .await
+        .map_err(|problem| problem.to_string())?;
+    let queues = publish_queues(&to, &target);
+    let turn = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
+    let (queue, address) = queues
+        .get(turn)
+        .ok_or("No master has a writable queue for the target.")?;
+    // The new message is not marked as compressed.
+    let body = message
+        .content(MAX_CONTENT)
+        .map_err(|_| "The body cannot be decompressed.")?;
+    let properties = properties(&message, (!for_all).then_some(origin.as_str()));
+    let sent = send_to(
+        visit.cluster.admin(),
+        PRODUCER,
+        queue,
+        address,
+        &properties,
+        &body,
+    )
+    .await;
+    let sent = sent.map_err(|error| error.to_string())?;
+    Ok(format!(
+        "{} → {target} {} {}, offset {}",
+        sent.status, queue.broker_name, sent.stored.queue_id, sent.stored.queue_offset
+    ))
+}
+
+/// The properties that a producer or a consumer has set. Those that the broker had added for the failed message would
+/// delay the new one or count its failures. `origin`: consumers take the topic from there if the message comes from a
+/// retry topic.
+fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
+    const RETRY_PROPERTIES: [&str; 9] = [
+        property::RETRY_TOPIC,
+        property::RECONSUME_TIME,
+        property::MAX_RECONSUME_TIMES,
+        property::DELAY,
+        property::REAL_TOPIC,
+        property::REAL_QID,
+        property::ORIGIN_MESSAGE_ID,
+        property::DLQ_ORIGIN_TOPIC,
+        property::DLQ_ORIGIN_MESSAGE_ID,
+    ];
+    let mut properties = Vec::new();
+    let kept = message
+        .properties
+        .iter()
+        .filter(|(name, _)| !RETRY_PROPERTIES.contains(&name.as_str()) && *name != property::WAIT);
+    for (name, value) in kept {
+        push_property(&mut properties, name, value.as_bytes());
+    }
+    if let Some(origin) = origin {
+        push_property(&mut properties, property::RETRY_TOPIC, origin.as_bytes());
+    }
+    push_property(&mut properties, property::WAIT, b"true");
+    properties
+}

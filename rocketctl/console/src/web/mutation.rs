@@ -1,0 +1,199 @@
+//! Requests that change something.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::header::{CONTENT_TYPE, HOST, HeaderName, ORIGIN};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use serde::Serialize;
+
+use super::AppState;
+use super::request_context::{PageError, RequestContext};
+
+/// A form of one of our own pages. Whoever takes this has a request that may change the cluster.
+pub(super) struct MutationRequest {
+    pub(super) visit: RequestContext,
+    form: VerifiedForm,
+}
+
+impl FromRequest<Arc<AppState>> for MutationRequest {
+    type Rejection = Response;
+
+    async fn from_request(request: Request, app: &Arc<AppState>) -> Result<Self, Self::Rejection> {
+        let (mut parts, body) = request.into_parts();
+        let Ok(visit) = RequestContext::from_request_parts(&mut parts, app).await;
+        let request = Request::from_parts(parts.clone(), body);
+        let form = if app.settings.allow_changes {
+            read(request, &parts.headers, app).await
+        } else {
+            Err(PageError::new(
+                StatusCode::FORBIDDEN,
+                "This console only shows. Start it with --allow-changes to change something.",
+            ))
+        };
+        match form {
+            Ok(form) => Ok(Self { visit, form }),
+            Err(problem) => Err(problem.show(&visit)),
+        }
+    }
+}
+
+/// The fields of a form that one of our own pages has sent.
+pub(super) struct VerifiedForm(Vec<(String, String)>);
+
+pub(super) async fn read(
+    request: Request,
+    headers: &HeaderMap,
+    app: &Arc<AppState>,
+) -> Result<VerifiedForm, PageError> {
+    let forbidden = |why: &str| PageError::new(StatusCode::FORBIDDEN, why);
+    if !is_same_origin(headers) {
+        return Err(forbidden("This form was sent by another web site."));
+    }
+    let form = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    if !form.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded")) {
+        return Err(PageError::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "A form was expected.",
+        ));
+    }
+    let body = Bytes::from_request(request, app)
+        .await
+        .map_err(|error| PageError::new(error.status(), error.body_text()))?;
+    let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
+    let token = fields.iter().find(|(name, _)| name == "token");
+    if token.is_none_or(|(_, token)| *token != app.token) {
+        return Err(forbidden(
+            "The console was started again since this page was loaded. Load the page again.",
+        ));
+    }
+    Ok(VerifiedForm(fields))
+}
+
+/// Browsers say which site a form comes from.
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let text = |name: HeaderName| headers.get(name)?.to_str().ok();
+    if let Some(site) = text(HeaderName::from_static("sec-fetch-site")) {
+        return site == "same-origin" || site == "none";
+    }
+    let Some(origin) = text(ORIGIN) else {
+        return true;
+    };
+    let from = origin.split_once("://").map(|(_, host)| host);
+    let hosts = [
+        text(HOST),
+        text(HeaderName::from_static("x-forwarded-host")),
+    ];
+    hosts.into_iter().flatten().any(|host| Some(host) == from)
+}
+
+impl VerifiedForm {
+    /// A field as it was sent; blank if it is missing.
+    pub(super) fn exact(&self, name: &str) -> &str {
+        let field = self.0.iter().find(|(field, _)| field == name);
+        field.map_or("", |(_, value)| value)
+    }
+}
+
+impl MutationRequest {
+    /// A field; blank if it is missing.
+    pub(super) fn get(&self, name: &str) -> &str {
+        self.form.exact(name).trim()
+    }
+
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let fields = self.form.0.iter().filter(move |(field, _)| field == name);
+        fields.map(|(_, value)| value.trim())
+    }
+
+    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        self.get(name).parse().ok()
+    }
+
+    pub(super) fn results(&self, results: &MutationResultsPage) -> Response {
+        self.visit.show("results.html", results)
+    }
+}
+
+/// What became of each part of a change.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MutationResultsPage {
+    pub(super) title: &'static str,
+    pub(super) subject: String,
+    /// The page to go on with, without prefix.
+    pub(super) back: String,
+    pub(super) failed: usize,
+    pub(super) results: Vec<MutationOutcome>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MutationOutcome {
+    pub(super) target: String,
+    pub(super) done: bool,
+    pub(super) detail: String,
+}
+
+impl MutationOutcome {
+    pub(super) fn new<E: std::fmt::Display>(
+        target: impl Into<String>,
+        result: Result<String, E>,
+    ) -> Self {
+        Self {
+            target: target.into(),
+            done: result.is_ok(),
+            detail: result.unwrap_or_else(|error| error.to_string()),
+        }
+    }
+}
+
+impl MutationResultsPage {
+    pub(super) fn new(
+        title: &'static str,
+        subject: &str,
+        back: String,
+        results: Vec<MutationOutcome>,
+    ) -> Self {
+        Self {
+            title,
+            subject: subject.to_owned(),
+            back,
+            failed: results.iter().filter(|result| !result.done).count(),
+            results,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forms_of_other_sites_are_told_from_our_own() {
+        let own = |pairs: &[(&'static str, &str)]| {
+            let headers = pairs
+                .iter()
+                .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+            is_same_origin(&headers.collect())
+        };
+        assert!(own(&[("host", "a:1"), ("origin", "http://a:1")]));
+        assert!(own(&[
+            ("host", "in:1"),
+            ("x-forwarded-host", "a"),
+            ("origin", "https://a")
+        ]));
+        assert!(own(&[("host", "a:1")]), "no browser");
+        assert!(!own(&[("host", "a:1"), ("origin", "http://b")]));
+        assert!(!own(&[("host", "a:1"), ("origin", "null")]));
+        assert!(!own(&[
+            ("host", "a:1"),
+            ("origin", "http://a:1"),
+            ("sec-fetch-site", "cross-site")
+        ]));
+    }
+}

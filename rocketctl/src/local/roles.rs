@@ -1,0 +1,71 @@
+//! The current roles of brokers: master or slave according to the name servers, leader or follower according to the
+//! members themselves, and how far each is behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, combine};
+use futures::future::join_all;
+use remoting::{ClientConfig, RemotingClient};
+
+use super::plan::{LocalPod, ServerKind};
+use crate::admin::MASTER_ID;
+
+/// Limit for one answer. A broker that takes longer is shown without its report.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// For these name servers, or for the brokers of the group to which one address belongs.
+pub(super) fn admin(name_servers: &str) -> AdminClient {
+    let config = ClientConfig {
+        connect_timeout: TIMEOUT,
+        ..crate::admin::client(name_servers)
+    };
+    AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT)
+}
+
+/// The roles of all registered brokers and of the given dledger members, by address.
+pub(crate) async fn broker_roles(
+    name_servers: &str,
+    members: &[&str],
+) -> BTreeMap<String, ReplicaRoleInfo> {
+    let admin = &admin(name_servers);
+    // Empty if no name server answers.
+    let table = admin.cluster_info().await.unwrap_or_default();
+    let addresses: Vec<&String> = table
+        .broker_addr_table
+        .values()
+        .flat_map(|data| data.broker_addrs.values())
+        .collect();
+    let ends = join_all(addresses.into_iter().map(async |address| {
+        let figures = admin.broker_runtime_info(address).await.ok()?;
+        let end: u64 = figures.get("commitLogMaxOffset")?.parse().ok()?;
+        Some((address.clone(), end))
+    }));
+    let said = join_all(members.iter().map(async |address| {
+        let status = admin.dledger_status(address).await.ok()?;
+        Some(((*address).to_owned(), status))
+    }));
+    let (ends, said) = futures::join!(ends, said);
+    let mut found = combine(&table, &ends.into_iter().flatten().collect());
+    apply_dledger_status(&mut found, &said.into_iter().flatten().collect());
+    found
+}
+
+/// The pods that are currently masters.
+pub(crate) async fn masters(name_servers: &[SocketAddr], pods: &[LocalPod]) -> BTreeSet<String> {
+    let list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
+    let Ok(table) = admin(&list.join(";")).cluster_info().await else {
+        return BTreeSet::new();
+    };
+    let masters: BTreeSet<&String> = table
+        .broker_addr_table
+        .values()
+        .filter_map(|data| data.broker_addrs.get(&MASTER_ID))
+        .collect();
+    pods.iter()
+        .filter(|pod| pod.program == ServerKind::Broker)
+        .filter(|pod| masters.contains(&pod.address.to_string()))
+        .map(|pod| pod.name.clone())
+        .collect()
+}
