@@ -4,7 +4,7 @@
 #   ./test.sh                        all stages this machine can run
 #   ./test.sh lint unit disk clients e2e cost  only these
 #
-# Caches (cargo's target folder, the Kubernetes binaries, client jars) are outside the repository. A run with empty caches takes longer.
+# Caches (cargo's target directory, the Kubernetes binaries, client jars) are outside the repository. A run with empty caches takes longer.
 # No step depends on the machine's speed: the number of cores limits how many slow steps run at once, and a wait fails only when nothing has changed for a long time.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 2

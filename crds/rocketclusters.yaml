@@ -181,7 +181,7 @@ spec:
                         minLength: 1
                         type: string
                       to:
-                        description: "Where to save: s3://bucket/folder. Each broker uses the folder NAMESPACE/POD below it."
+                        description: "Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it."
                         maxLength: 512
                         pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
                         type: string
@@ -1485,7 +1485,7 @@ spec:
                           type: object
                           x-kubernetes-validations:
                           - fieldPath: .mountPath
-                            message: the folders /etc/rocketmq and /data belong to the operator
+                            message: the directories /etc/rocketmq and /data belong to the operator
                             rule: "!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')"
                         maxItems: 16
                         type: array
@@ -3093,7 +3093,7 @@ spec:
                           type: object
                           x-kubernetes-validations:
                           - fieldPath: .mountPath
-                            message: the folders /etc/rocketmq and /data belong to the operator
+                            message: the directories /etc/rocketmq and /data belong to the operator
                             rule: "!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')"
                         maxItems: 16
                         type: array
@@ -4593,7 +4593,7 @@ spec:
                           type: object
                           x-kubernetes-validations:
                           - fieldPath: .mountPath
-                            message: the folders /etc/rocketmq and /data belong to the operator
+                            message: the directories /etc/rocketmq and /data belong to the operator
                             rule: "!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')"
                         maxItems: 16
                         type: array
@@ -5316,7 +5316,7 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: >-
-            metadata.name may have at most 41 letters, so that the names of all objects
+            metadata.name may have at most 41 characters, so that the names of all objects
             made from it fit
           rule: size(self.metadata.name) <= 41
         - message: "metadata.name becomes the name of Services: lower-case letters, digits and '-', beginning with a letter"

@@ -169,7 +169,7 @@ spec:
         title: RocketTopic
         type: object
         x-kubernetes-validations:
-        - message: "metadata.name is no name for a topic, which has at most 127 letters and no '.': set spec.topic"
+        - message: "metadata.name is no name for a topic, which has at most 127 characters and no '.': set spec.topic"
           rule: >-
             has(self.spec.topic) || (size(self.metadata.name) <= 127 &&
             !self.metadata.name.contains('.'))

@@ -50,7 +50,7 @@ use crate::timers::{TimerMessageService, TimerSettings};
 use crate::topic::TopicConfigManager;
 use crate::users::UserManager;
 
-/// The fast port is the main port minus this.
+/// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
 /// If more sends than this wait for the log, a worker thread answers them, so that the store's thread can continue to
 /// write or flush.
@@ -102,10 +102,10 @@ pub enum StartError {
     Thread(#[source] io::Error),
 }
 
-/// The accounts in the files of this folder, as users.
-fn migrated_users(folder: &Path) -> Result<Vec<User>, plain::PlainAclError> {
+/// The accounts in the files of this directory, as users.
+fn migrated_users(directory: &Path) -> Result<Vec<User>, plain::PlainAclError> {
     let mut users = Vec::new();
-    for account in plain::raw_accounts(folder)? {
+    for account in plain::raw_accounts(directory)? {
         match User::migrated(&account) {
             Ok(user) => users.push(user),
             Err(reason) => {
@@ -172,13 +172,15 @@ impl Broker {
             );
         }
         // With both, the accounts become users.
-        let acl = match raw.acl_enable && !raw.authentication_enabled {
-            true => Some(Arc::new(PlainAcl::open(&settings.acl_dir())?)),
-            false => None,
+        let acl = if raw.acl_enable && !raw.authentication_enabled {
+            Some(Arc::new(PlainAcl::open(&settings.acl_dir())?))
+        } else {
+            None
         };
-        let migrated = match settings.raw.migrate_auth_from_v1_enabled {
-            true => migrated_users(&settings.acl_dir())?,
-            false => Vec::new(),
+        let migrated = if settings.raw.migrate_auth_from_v1_enabled {
+            migrated_users(&settings.acl_dir())?
+        } else {
+            Vec::new()
         };
         let raw = settings.raw.clone();
         let at = |port| SocketAddr::new(settings.bind_address, port);
@@ -217,9 +219,9 @@ impl Broker {
 
         let mut store_config = store_config(&settings, &settings.raw);
         let mut prepared = None;
-        if let (Some(group), Some(folder)) = (&settings.dledger, &settings.commit_log_path) {
+        if let (Some(group), Some(directory)) = (&settings.dledger, &settings.commit_log_path) {
             let address = SocketAddr::new(settings.bind_address, group.port);
-            let ready = dledger::service::prepare(group, folder.clone(), address)
+            let ready = dledger::service::prepare(group, directory.clone(), address)
                 .map_err(|source| StartError::Bind { address, source })?;
             store_config.frames = Some(store::RaftLogConfig {
                 committed: ready.committed,
@@ -238,7 +240,7 @@ impl Broker {
         let tables = prepared.as_ref().map(|prepared| {
             let config = settings.root.join("config");
             let files = metadata::MetadataFiles {
-                folder: prepared.folder.clone(),
+                directory: prepared.directory.clone(),
                 topics: config.join("topics.json"),
                 groups: config.join("subscriptionGroup.json"),
                 users: config.join("users.json"),
@@ -258,7 +260,7 @@ impl Broker {
         let (state, registration) = match built {
             Ok(built) => built,
             Err(error) => {
-                // Closes the store in an orderly way, so that the broker that had this folder before can use it again.
+                // Closes the store in an orderly way, so that the broker that had this directory before can use it again.
                 let _ = tokio::task::spawn_blocking(move || opened.shutdown()).await;
                 return Err(error);
             }
@@ -331,12 +333,12 @@ impl Broker {
         Ok(broker)
     }
 
-    /// The answer of `/readyz`: ready if the broker is registered with a name server and writable, or else the reason.
+    /// The response of `/readyz`: ready if the broker is registered with a name server and writable, or else the reason.
     pub fn ready(&self) -> Result<(), String> {
         http::HealthCheck::ready(&*self.status)
     }
 
-    /// The answer of `/metrics`.
+    /// The response of `/metrics`.
     pub fn metrics(&self) -> String {
         http::HealthCheck::metrics(&*self.status)
     }

@@ -314,7 +314,7 @@ pub fn key_table() -> String {
     }
     let _ = writeln!(
         out,
-        "\nAccepted as well; they tune threads, buffers and files that only the original has, or what is not served yet: {}.",
+        "\nAccepted as well; they tune threads, buffers and files that only upstream has, or what is not served yet: {}.",
         TUNING.join(", ")
     );
     out.push_str("\nRefused, unless the value promises nothing:\n\n| Key | Accepted | Why |\n|---|---|---|\n");

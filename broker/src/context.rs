@@ -12,6 +12,6 @@ pub(crate) struct AdminContext {
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) group: OnceLock<DLedgerHandle>,
-    /// The answers of the probes.
+    /// The responses of the probes.
     pub(crate) status: Arc<ProbeState>,
 }

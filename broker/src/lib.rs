@@ -1,6 +1,6 @@
 //! The broker: it stores messages, serves producers and consumers, and registers with the name servers.
 //!
-//! A request is handled completely on its connection's task ([`processor`]). Answers that have to wait for the disk are
+//! A request is handled completely on its connection's task ([`processor`]). Responses that have to wait for the disk are
 //! in [`ack`], and pulls that wait for messages in [`longpolling`]. Nothing on a connection's task blocks.
 
 pub mod broker;

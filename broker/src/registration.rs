@@ -12,7 +12,7 @@
 //! topics.
 //!
 //! A broker registers with its current role ([`crate::role`]), and again after each change of role. While its role is
-//! `Undecided` it is not registered. A slave learns its master's address from the answers, and asks every second while
+//! `Undecided` it is not registered. A slave learns its master's address from the responses, and asks every second while
 //! it does not know one.
 //!
 //! With `enableSlaveActingMaster`, name servers must notice soon that a broker is gone. So it sends them heartbeats, and
@@ -70,7 +70,7 @@ const TOPIC_BYTES: usize = 160;
 const MASTER_ID: i64 = 0;
 
 /// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the smallest id of a
-/// group has changed. The broker registers at once; the answer contains the new master, or none.
+/// group has changed. The broker registers at once; the response contains the new master, or none.
 fn on_min_broker_id_change(
     registrar: &Registrar,
     name: &str,
@@ -132,7 +132,7 @@ struct NameServerState {
     told: u64,
     /// The broker id under which this name server has registered the broker.
     broker_id: i64,
-    /// The master's address in the last answer to this slave, and the time of that answer.
+    /// The master's address in the last response to this slave, and the time of that answer.
     master: Option<(Instant, MasterAddress)>,
 }
 
@@ -180,17 +180,17 @@ struct RegistrationOutcome {
     result: Result<RegistrationResponse, String>,
 }
 
-/// The answer to a registration.
+/// The response to a registration.
 struct RegistrationResponse {
     connection: Arc<Connection>,
-    /// The order topics, if the answer contained them.
+    /// The order topics, if the response contained them.
     ordered: Option<KVTable>,
     /// The address of a slave's master; `None` if only the version of the table was asked for.
     master: Option<MasterAddress>,
 }
 
-/// The master's address according to all name servers: the newest answer that has one. If all answers say that there is
-/// no master, it is gone. Without any answer nothing changes. The replication address is kept, as in upstream, so that
+/// The master's address according to all name servers: the newest response that has one. If all responses say that there is
+/// no master, it is gone. Without any response nothing changes. The replication address is kept, as in upstream, so that
 /// a restart of a name server does not interrupt a working stream.
 fn reported_master(
     words: impl Iterator<Item = (Instant, MasterAddress)>,
@@ -427,7 +427,7 @@ impl RegistrationWorker {
             return;
         }
         let full = RegistrationRequest::new(broker, &role, RegistrationTopics::All, self.changes);
-        // A slave learns its master's address only from the answer to a complete registration. In a dledger group the
+        // A slave learns its master's address only from the response to a complete registration. In a dledger group the
         // master must always register completely, because another member that had not yet noticed its replacement may
         // have registered as master since.
         let ask_first = !broker.node.config().force_register
@@ -599,11 +599,14 @@ impl RegistrationWorker {
         self.publish();
     }
 
-    /// Sets a slave's master in its role, from the answers of the name servers. In a dledger group the election
+    /// Sets a slave's master in its role, from the responses of the name servers. In a dledger group the election
     /// decides.
     fn learn_master(&mut self, broker: &BrokerState) {
-        let words = self.servers.values().filter(|s| s.is_registered());
-        let words = words.filter_map(|s| s.master.clone());
+        let words = self
+            .servers
+            .values()
+            .filter(|s| s.is_registered())
+            .filter_map(|s| s.master.clone());
         broker.node.role.update(|role| {
             if role.role != ReplicaRole::Slave || role.term != 0 {
                 return;
@@ -802,8 +805,11 @@ impl RegistrationRequest {
             RegistrationTopics::All => table.sorted().into(),
             RegistrationTopics::Some(names) => {
                 let names: BTreeSet<&String> = names.iter().collect();
-                let topics = names.into_iter().filter_map(|name| table.get(name));
-                topics.cloned().collect()
+                names
+                    .into_iter()
+                    .filter_map(|name| table.get(name))
+                    .cloned()
+                    .collect()
             }
         };
         let config = broker.node.config();
@@ -828,12 +834,11 @@ impl RegistrationRequest {
         .with_ext("haServerAddr", broker.node.ha_address())
         .with_ext("compressed", "false")
         .with_ext("enableActingMaster", acting.to_string());
-        let command = match acting {
-            true => {
-                let timeout = config.broker_not_active_timeout_millis;
-                command.with_ext("heartbeatTimeoutMillis", timeout.to_string())
-            }
-            false => command,
+        let command = if acting {
+            let timeout = config.broker_not_active_timeout_millis;
+            command.with_ext("heartbeatTimeoutMillis", timeout.to_string())
+        } else {
+            command
         };
         Self {
             changes,
@@ -933,10 +938,10 @@ impl RegistrationRequest {
             .map_err(|e| e.to_string())?;
         let (mut is_known, mut next) = (false, 0);
         if first != RegistrationFirstStep::Tell {
-            let answer = call(client, address, self.question.clone(), timeout).await?;
-            is_known = answer.ext("changed") == Some("false");
+            let response = call(client, address, self.question.clone(), timeout).await?;
+            is_known = response.ext("changed") == Some("false");
         }
-        let answer = match is_known {
+        let response = match is_known {
             true if first == RegistrationFirstStep::AskOnly => {
                 return Ok(RegistrationResponse {
                     connection,
@@ -947,22 +952,23 @@ impl RegistrationRequest {
             true => call(client, address, self.keepalive_request(), timeout).await?,
             false => loop {
                 let (command, end) = self.frame(next);
-                let answer = call(client, address, command, timeout).await?;
+                let response = call(client, address, command, timeout).await?;
                 next = end;
                 if next >= self.topics.len() {
-                    break answer;
+                    break response;
                 }
             },
         };
-        let ordered = match answer.body.is_empty() {
-            true => None,
-            false => Some(
-                json::from_slice(&answer.body)
+        let ordered = if response.body.is_empty() {
+            None
+        } else {
+            Some(
+                json::from_slice(&response.body)
                     .map_err(|e| format!("answer to a registration: {e}"))?,
-            ),
+            )
         };
         let told = |field| {
-            answer
+            response
                 .ext(field)
                 .filter(|a| !a.is_empty())
                 .map(str::to_owned)
@@ -984,17 +990,17 @@ async fn call(
     command: RemotingCommand,
     timeout: Duration,
 ) -> Result<RemotingCommand, String> {
-    let answer = client
+    let response = client
         .invoke(address, command, timeout)
         .await
         .map_err(|e| e.to_string())?;
-    if answer.code == response_code::SUCCESS {
-        Ok(answer)
+    if response.code == response_code::SUCCESS {
+        Ok(response)
     } else {
         Err(format!(
             "code {} {}",
-            answer.code,
-            answer.remark.unwrap_or_default()
+            response.code,
+            response.remark.unwrap_or_default()
         ))
     }
 }
@@ -1010,12 +1016,12 @@ async fn propagate_topic(
     let mut masters: BTreeMap<String, String> = BTreeMap::new();
     let mut have_it: BTreeSet<String> = BTreeSet::new();
     for server in servers {
-        let question = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
-        let Ok(answer) = call(&client, &server.to_string(), question, PROPAGATE_TIMEOUT).await
+        let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
+        let Ok(response) = call(&client, &server.to_string(), request, PROPAGATE_TIMEOUT).await
         else {
             continue;
         };
-        let Ok(info) = json::from_slice::<ClusterInfo>(&answer.body) else {
+        let Ok(info) = json::from_slice::<ClusterInfo>(&response.body) else {
             continue;
         };
         for member in info.broker_addr_table.into_values() {
@@ -1026,11 +1032,11 @@ async fn propagate_topic(
             }
         }
         // Brokers that already have the topic keep their settings.
-        let question = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
+        let request = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
             .with_ext("topic", topic.topic_name.as_str())
             .with_ext("acceptStandardJsonOnly", "true");
-        if let Ok(answer) = call(&client, &server.to_string(), question, PROPAGATE_TIMEOUT).await
-            && let Ok(route) = json::from_slice::<TopicRouteData>(&answer.body)
+        if let Ok(response) = call(&client, &server.to_string(), request, PROPAGATE_TIMEOUT).await
+            && let Ok(route) = json::from_slice::<TopicRouteData>(&response.body)
         {
             have_it.extend(route.queue_datas.into_iter().map(|q| q.broker_name));
         }
@@ -1057,12 +1063,12 @@ async fn propagate_topic(
     }
     while let Some(call) = calls.join_next().await {
         match call {
-            Ok((_, Ok(answer))) if answer.code == response_code::SUCCESS => {}
-            Ok((name, Ok(answer))) => tracing::warn!(
+            Ok((_, Ok(response))) if response.code == response_code::SUCCESS => {}
+            Ok((name, Ok(response))) => tracing::warn!(
                 topic = topic.topic_name,
                 broker = name,
-                code = answer.code,
-                remark = answer.remark,
+                code = response.code,
+                remark = response.remark,
                 "could not create the topic on another master"
             ),
             Ok((name, Err(error))) => {

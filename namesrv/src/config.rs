@@ -198,9 +198,9 @@ namesrv_config! {
     listen_port: u16 = 9876, "listenPort";
     /// Port of probes and metrics; 0 = off. Default: 19876, unless another server uses or needs that port. (9877 is often the port of a second name server.)
     http_port: u16 = 19_876, "httpPort";
-    /// A second port for clients that cannot reach the brokers' own addresses; 0 = off. Its answers have the addresses of the KV namespace `EXTERNAL_ADDRESSES`. Default: 0.
+    /// A second port for clients that cannot reach the brokers' own addresses; 0 = off. Its responses have the addresses of the KV namespace `EXTERNAL_ADDRESSES`. Default: 0.
     external_listen_port: u16 = 0, "externalListenPort";
-    /// File with the settings of TLS under the original's names (`tls.server.mode` and others). Default: `/etc/rocketmq/tls.properties` if it exists.
+    /// File with the settings of TLS under upstream's names (`tls.server.mode` and others). Default: `/etc/rocketmq/tls.properties` if it exists.
     tls_config_file: String = String::new(), "tlsConfigFile";
     /// File of the KV tables. Default: `~/namesrv/kvConfig.json`.
     kv_config_path: PathBuf = home().join(KV_CONFIG), "kvConfigPath";
@@ -399,7 +399,7 @@ impl NamesrvConfig {
         out
     }
 
-    /// The answer to 319 and the output of `-p`: every key, sorted.
+    /// The response to 319 and the output of `-p`: every key, sorted.
     pub fn to_properties(&self) -> String {
         let entries: BTreeMap<_, _> = self.entries().into_iter().collect();
         properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
@@ -434,8 +434,8 @@ mod tests {
         text: &str,
         environment: &[(&str, &str)],
     ) -> Result<(NamesrvConfig, Vec<ConfigWarning>), NamesrvConfigError> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("namesrv.conf");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("namesrv.conf");
         std::fs::write(&path, text).unwrap();
         let environment: BTreeMap<String, String> = environment
             .iter()
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_the_original_cannot_read_leaves_the_default_as_there() {
+    fn a_number_that_upstream_cannot_read_leaves_the_default_as_there() {
         let (config, warnings) = load("scanNotActiveBrokerInterval=5s # quick", &[]).unwrap();
         assert_eq!(config.scan_not_active_broker_interval, 5_000);
         assert_eq!(warnings.len(), 1);

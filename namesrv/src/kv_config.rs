@@ -119,19 +119,19 @@ impl KvConfigManager {
 
 /// Replaces a file. A reader sees either the old or the new content, also after a crash.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let folder = path
+    let directory = path
         .parent()
         .filter(|p| !p.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    std::fs::create_dir_all(folder)?;
+    std::fs::create_dir_all(directory)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
-    let temporary = folder.join(name);
+    let temporary = directory.join(name);
     let mut file = std::fs::File::create(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;
-    std::fs::File::open(folder)?.sync_all()
+    std::fs::File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]
@@ -140,8 +140,8 @@ mod tests {
 
     #[test]
     fn what_was_put_is_there_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("deep/kvConfig.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("deep/kvConfig.json");
         let mut kv = KvConfigManager::load(&path).unwrap();
         assert_eq!(kv.get("ns", "k"), None);
         kv.put("ns", "k", "v").unwrap();
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn a_file_written_by_hand_is_read_as_upstream_reads_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("kvConfig.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kvConfig.json");
         std::fs::write(&path, "{configTable:{'ns':{\"k\":5,}}}").unwrap();
         let kv = KvConfigManager::load(&path).unwrap();
         assert_eq!(kv.get("ns", "k"), Some("5"));
@@ -168,8 +168,8 @@ mod tests {
 
     #[test]
     fn a_damaged_file_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("kvConfig.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kvConfig.json");
         std::fs::write(&path, "{\"configTable\":").unwrap();
         assert!(matches!(
             KvConfigManager::load(&path),
@@ -179,8 +179,8 @@ mod tests {
 
     #[test]
     fn a_change_that_cannot_be_stored_is_not_served() {
-        let folder = tempfile::tempdir().unwrap();
-        let blocked = folder.path().join("file");
+        let directory = tempfile::tempdir().unwrap();
+        let blocked = directory.path().join("file");
         std::fs::write(&blocked, "x").unwrap();
         let mut kv = KvConfigManager {
             path: blocked.join("kvConfig.json"),

@@ -94,7 +94,7 @@ impl RemotingService for NamesrvRequestProcessor {
 }
 
 impl NamesrvRequestProcessor {
-    /// Returns `None` when the answer is sent later.
+    /// Returns `None` when the response is sent later.
     fn process_request(
         &self,
         connection: &Arc<Connection>,
@@ -513,7 +513,7 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    /// Runs `work` on a thread that may block, and sends the answer from there.
+    /// Runs `work` on a thread that may block, and sends the response from there.
     fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
@@ -596,7 +596,7 @@ fn text<'a>(command: &'a RemotingCommand, key: &str) -> Option<&'a str> {
     command.ext(key)
 }
 
-/// Namespace and key of a KV entry, or the answer that names the missing one.
+/// Namespace and key of a KV entry, or the response that names the missing one.
 fn namespace_and_key(command: &RemotingCommand) -> Result<(String, String), RemotingCommand> {
     match (required(command, "namespace"), required(command, "key")) {
         (Some(namespace), Some(key)) => Ok((namespace, key)),
@@ -625,8 +625,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_waits_to_be_written_is_bounded() {
-        let folder = tempfile::tempdir().unwrap();
-        let kv = KvConfigManager::load(&folder.path().join("kvConfig.json")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let kv = KvConfigManager::load(&directory.path().join("kvConfig.json")).unwrap();
         let (state, _waiting) = NamesrvState::new(
             NamesrvConfig::default(),
             kv,

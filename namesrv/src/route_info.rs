@@ -93,7 +93,7 @@ pub struct TopicNameRange {
     pub up_to: Option<String>,
 }
 
-/// The answer to a registration. It is filled in for a slave whose master is known.
+/// The response to a registration. It is filled in for a slave whose master is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,

@@ -164,7 +164,7 @@ impl NameServer {
         self.http.as_ref().map(http::ProbeServer::address)
     }
 
-    /// The answer of `/metrics`.
+    /// The response of `/metrics`.
     pub fn metrics(&self) -> String {
         self.status.metrics()
     }

@@ -29,7 +29,7 @@ const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
 pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
-    /// The lock is held for one look-up or one registration, but not while an answer is encoded.
+    /// The lock is held for one look-up or one registration, but not while a response is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
     pub(crate) kv: RwLock<KvConfigManager>,
     pub(crate) metrics: NamesrvMetrics,
@@ -227,7 +227,7 @@ impl NamesrvState {
         }
     }
 
-    /// Answers a change of the KV tables. A failure is also logged, because the client may ignore the answer.
+    /// Answers a change of the KV tables. A failure is also logged, because the client may ignore the response.
     pub(crate) fn kv_stored(
         &self,
         stored: Result<(), kv_config::KvConfigError>,
@@ -245,7 +245,7 @@ impl NamesrvState {
         RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
     }
 
-    /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory, and the answer says
+    /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory, and the response says
     /// so.
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
         let (next, warnings) = match self.config.load().updated(properties) {
@@ -293,14 +293,14 @@ mod tests {
         mpsc::Receiver<BrokerUnregistration>,
         tempfile::TempDir,
     ) {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let config = NamesrvConfig {
             un_register_broker_queue_capacity: 1,
             ..NamesrvConfig::default()
         };
-        let kv = KvConfigManager::load(&folder.path().join("kv.json")).unwrap();
+        let kv = KvConfigManager::load(&directory.path().join("kv.json")).unwrap();
         let (state, waiting) = NamesrvState::new(config, kv, TlsContext::disabled());
-        (state, waiting, folder)
+        (state, waiting, directory)
     }
 
     fn register(state: &NamesrvState, name: &str) -> Arc<Connection> {
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn the_silent_are_removed_and_their_connection_closed() {
-        let (state, _waiting, _folder) = state();
+        let (state, _waiting, _directory) = state();
         let connection = register(&state, "b");
         state.expire(state.now_ms());
         assert!(connection.is_open() && state.routes.read().sizes().brokers == 1);
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_keeps_no_dead_broker_in_the_routes() {
-        let (state, mut waiting, _folder) = state();
+        let (state, mut waiting, _directory) = state();
         let (first, second) = (register(&state, "a"), register(&state, "b"));
         assert!(state.ready().is_ok());
         state.connection_closed(first.id());
@@ -354,7 +354,7 @@ mod tests {
 
     #[tokio::test]
     async fn unregistrations_are_applied_by_their_task_until_shutdown() {
-        let (state, waiting, _folder) = state();
+        let (state, waiting, _directory) = state();
         let connection = register(&state, "b");
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(state.clone().run_unregistrations(waiting, shutdown.clone()));

@@ -21,13 +21,13 @@ struct TestNameServer {
     server: NameServer,
     address: String,
     client: RemotingClient,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl TestNameServer {
     async fn start(change: impl FnOnce(&mut NamesrvConfig)) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let mut config = config(directory.path());
         change(&mut config);
         let server = NameServer::start(config).await.unwrap();
         let address = server.address().to_string();
@@ -35,7 +35,7 @@ impl TestNameServer {
             server,
             address,
             client: RemotingClient::new(ClientConfig::default()),
-            folder,
+            directory,
         }
     }
 
@@ -51,7 +51,7 @@ impl TestNameServer {
             .await
     }
 
-    /// Repeats the request until the answer has the wanted code. Every round trip gives the server time to continue.
+    /// Repeats the request until the response has the wanted code. Every round trip gives the server time to continue.
     async fn until(&self, topic: &str, wanted: i32) -> RemotingCommand {
         let asking = async {
             loop {
@@ -65,13 +65,13 @@ impl TestNameServer {
     }
 }
 
-fn config(folder: &Path) -> NamesrvConfig {
+fn config(directory: &Path) -> NamesrvConfig {
     NamesrvConfig {
         bind_address: "127.0.0.1".to_owned(),
         listen_port: 0,
         http_port: 0,
-        kv_config_path: folder.join("kvConfig.json"),
-        config_store_path: folder.join("namesrv.properties"),
+        kv_config_path: directory.join("kvConfig.json"),
+        config_store_path: directory.join("namesrv.properties"),
         ..NamesrvConfig::default()
     }
 }
@@ -279,7 +279,7 @@ async fn order_topics_live_on_disk_and_show_in_routes() {
     );
     f.server.shutdown().await;
 
-    let again = NameServer::start(config(f.folder.path())).await.unwrap();
+    let again = NameServer::start(config(f.directory.path())).await.unwrap();
     let address = again.address().to_string();
     let client = RemotingClient::new(ClientConfig::default());
     let found = client
@@ -346,7 +346,7 @@ async fn configuration_is_shown_changed_and_guarded() {
             .unwrap()
             .contains("did you mean `enableTopicList`?")
     );
-    assert!(f.folder.path().join("namesrv.properties").exists());
+    assert!(f.directory.path().join("namesrv.properties").exists());
     f.server.shutdown().await;
 }
 
@@ -423,8 +423,11 @@ async fn clients_outside_get_other_addresses() {
 
     let found: TopicRouteData = ask(route()).await.json().unwrap();
     let addresses = |route: &TopicRouteData| -> Vec<String> {
-        let brokers = route.broker_datas.iter();
-        brokers.map(|b| b.broker_addrs[&0].clone()).collect()
+        route
+            .broker_datas
+            .iter()
+            .map(|b| b.broker_addrs[&0].clone())
+            .collect()
     };
     assert_eq!(addresses(&found), ["mq.example.org:30003"]);
     assert_eq!(found.queue_datas.len(), 1);
@@ -528,7 +531,7 @@ async fn probes_and_metrics() {
 #[tokio::test]
 async fn a_port_in_use_is_one_clear_line() {
     let f = TestNameServer::start(|_| {}).await;
-    let mut second = config(f.folder.path());
+    let mut second = config(f.directory.path());
     second.listen_port = f.server.address().port();
     let Err(error @ StartError::Listen { .. }) = NameServer::start(second).await else {
         panic!("started twice")
@@ -545,13 +548,13 @@ async fn a_port_in_use_is_one_clear_line() {
 #[test]
 fn the_program_says_what_scripts_wait_for_and_stops_on_a_signal() {
     use std::io::BufRead as _;
-    let folder = tempfile::tempdir().unwrap();
-    let conf = folder.path().join("namesrv.conf");
+    let directory = tempfile::tempdir().unwrap();
+    let conf = directory.path().join("namesrv.conf");
     std::fs::write(
         &conf,
         format!(
             "listenPort=0\nhttpPort=0\nbindAddress=127.0.0.1\nkvConfigPath={}\n",
-            folder.path().join("kv.json").display()
+            directory.path().join("kv.json").display()
         ),
     )
     .unwrap();
@@ -607,9 +610,9 @@ fn the_program_reports_wrong_use_and_failure_differently() {
         "{text}"
     );
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let conf = folder.path().join("n.conf");
-    let kv = folder.path().join("kv.json");
+    let directory = tempfile::tempdir().unwrap();
+    let conf = directory.path().join("n.conf");
+    let kv = directory.path().join("kv.json");
     std::fs::write(
         &conf,
         format!(

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 /// Limit for one request. Sidecars answer at once.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest answer.
+/// The longest response.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// What a broker's sidecar is asked for.
@@ -33,7 +33,7 @@ pub struct BackupRequest {
 
 /// Requests to sidecars; tests replace this trait. Errors are sentences.
 pub trait BackupAgentClient: Send + Sync + 'static {
-    /// Asks the sidecar at `ip:port` for a backup. The same question again is the question how far it is.
+    /// Asks the sidecar at `ip:port` for a backup. The same request again is the request how far it is.
     fn request_backup<'a>(
         &'a self,
         agent: &'a str,
@@ -45,7 +45,7 @@ pub trait BackupAgentClient: Send + Sync + 'static {
 #[derive(Debug, Default)]
 pub struct HttpBackupAgentClient;
 
-/// The sidecar's answer (`rocketctl backup create --every`).
+/// The sidecar's response (`rocketctl backup create --every`).
 #[derive(Debug, Deserialize)]
 struct BackupResponse {
     backup: Option<CompletedBackup>,
@@ -64,16 +64,18 @@ impl BackupAgentClient for HttpBackupAgentClient {
         agent: &'a str,
         wish: &'a BackupRequest,
     ) -> BoxFuture<'a, Result<BackupProgress, String>> {
-        let keep = wish.keep_seconds.map(|s| format!("&keepSeconds={s}"));
-        let keep = keep.unwrap_or_default();
+        let keep = wish
+            .keep_seconds
+            .map(|s| format!("&keepSeconds={s}"))
+            .unwrap_or_default();
         // Names and ids of Kubernetes need no escapes.
         let path = format!("/backups/{}?id={}{keep}", wish.name, wish.id);
         Box::pin(async move {
             let signature = wish.secret.as_ref().map(|secret| secret.sign(&path));
             let request = request(agent, Method::PUT, &path, signature);
-            let answer = tokio::time::timeout(TIMEOUT, request).await;
-            let answer = answer.map_err(|_| "its sidecar does not answer".to_owned())??;
-            let progress: BackupResponse = serde_json::from_slice(&answer)
+            let response = tokio::time::timeout(TIMEOUT, request).await;
+            let response = response.map_err(|_| "its sidecar does not answer".to_owned())??;
+            let progress: BackupResponse = serde_json::from_slice(&response)
                 .map_err(|error| format!("its sidecar's answer is not understood: {error}"))?;
             Ok(match progress.backup {
                 Some(CompletedBackup { time, bytes }) => BackupProgress::Done { time, bytes },
@@ -86,8 +88,8 @@ impl BackupAgentClient for HttpBackupAgentClient {
 /// Why the sidecar at `ip:port` has made no backup for too long; `None` if all is well, or if it does not answer yet.
 pub(crate) async fn overdue(agent: &str) -> Option<String> {
     let request = request(agent, Method::GET, "/backups", None);
-    let answer = tokio::time::timeout(TIMEOUT, request).await;
-    let progress: BackupResponse = serde_json::from_slice(&answer.ok()?.ok()?).ok()?;
+    let response = tokio::time::timeout(TIMEOUT, request).await;
+    let progress: BackupResponse = serde_json::from_slice(&response.ok()?.ok()?).ok()?;
     progress.error
 }
 
@@ -111,9 +113,9 @@ async fn request(
     let request = request.body(Empty::<Bytes>::new());
     let request = request.map_err(|e| failed(&e))?;
     let exchange = async {
-        let answer = sender.send_request(request).await.map_err(|e| failed(&e))?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES);
+        let response = sender.send_request(request).await.map_err(|e| failed(&e))?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
         let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
         match status {
             StatusCode::OK => Ok(body),
@@ -123,7 +125,7 @@ async fn request(
     tokio::pin!(exchange);
     // The connection makes progress only while somebody waits for it.
     tokio::select! {
-        answer = &mut exchange => answer,
+        response = &mut exchange => response,
         ended = connection => match ended {
             Ok(()) => exchange.await,
             Err(error) => Err(failed(&error)),

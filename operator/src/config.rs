@@ -124,8 +124,11 @@ impl RunArgs {
 }
 
 fn list(text: &str) -> Vec<String> {
-    let names = text.split(',').map(str::trim);
-    names.filter(|n| !n.is_empty()).map(str::to_owned).collect()
+    text.split(',')
+        .map(str::trim)
+        .filter(|n| !n.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 #[cfg(test)]

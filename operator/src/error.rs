@@ -7,7 +7,7 @@ pub enum Error {
     #[error("cannot {action}: {reason}")]
     Api {
         action: String,
-        /// The answer of the API server, or why there was none.
+        /// The response of the API server, or why there was none.
         reason: String,
         #[source]
         source: Box<kube::Error>,

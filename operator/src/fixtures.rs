@@ -72,7 +72,7 @@ pub(crate) struct FakeKubeState {
     pub(crate) announced: BTreeMap<String, BTreeMap<String, String>>,
     /// The storage class does not let volumes grow.
     pub(crate) no_growth: bool,
-    /// The answer of brokers that refuse a change of their keys.
+    /// The response of brokers that refuse a change of their keys.
     pub(crate) refuses: Option<String>,
     /// Brokers and name servers that are ready but do not answer.
     pub(crate) silent: BTreeSet<String>,
@@ -89,7 +89,7 @@ pub(crate) struct FakeKubeState {
     pub(crate) stores: groups::FakeBrokerStores,
     /// Kinds that the operator may not read.
     pub(crate) forbidden: BTreeSet<&'static str>,
-    /// The answer of a webhook that refuses every Ingress.
+    /// The response of a webhook that refuses every Ingress.
     pub(crate) refuses_ingresses: Option<String>,
     /// Why a StatefulSet can create no pods, by its name.
     pub(crate) no_pods: BTreeMap<String, String>,
@@ -208,11 +208,10 @@ impl FakeKube {
     /// All objects without counters and versions, to compare two states.
     pub(crate) fn normalized_objects(&self) -> BTreeMap<String, Value> {
         let state = self.state();
-        let essential = state
+        state
             .objects
             .iter()
-            .filter(|((plural, ..), _)| plural != "pods" && plural != "persistentvolumeclaims");
-        essential
+            .filter(|((plural, ..), _)| plural != "pods" && plural != "persistentvolumeclaims")
             .map(|((plural, _, name), object)| {
                 let mut object = object.clone();
                 for field in ["resourceVersion", "uid", "generation"] {
@@ -462,8 +461,7 @@ impl FakeKubeState {
             return true;
         }
         let (set, ordinal) = split_pod_name(pod);
-        let group = self.elected.get(&set);
-        group.is_some_and(|g| {
+        self.elected.get(&set).is_some_and(|g| {
             g.leader.is_some() && g.members.get(&format!("n{ordinal}")) == Some(&true)
         })
     }
@@ -475,8 +473,14 @@ impl FakeKubeState {
             let pod = format!("{set}-{}", id.trim_start_matches('n'));
             self.running(&pod).is_some() && !self.behind.contains_key(&pod)
         };
-        let voters = group.members.iter().filter(|(_, votes)| **votes);
-        voters.map(|(id, _)| id).filter(there).cloned().collect()
+        group
+            .members
+            .iter()
+            .filter(|(_, votes)| **votes)
+            .map(|(id, _)| id)
+            .filter(there)
+            .cloned()
+            .collect()
     }
 
     fn elect(&mut self) {
@@ -1102,7 +1106,7 @@ impl ClusterAdmin for FakeKube {
         }
         let mut state = self.state();
         let pod = state.pod_at(broker);
-        let answer = match state.refuses.clone() {
+        let response = match state.refuses.clone() {
             Some(said) => Err(said),
             None => {
                 state.permission_changes(&pod, changes);
@@ -1110,7 +1114,7 @@ impl ClusterAdmin for FakeKube {
                 Ok(())
             }
         };
-        Box::pin(std::future::ready(answer))
+        Box::pin(std::future::ready(response))
     }
 
     fn copy_metadata<'a>(
@@ -1122,8 +1126,8 @@ impl ClusterAdmin for FakeKube {
         if let Some(said) = self.fails() {
             return Box::pin(std::future::ready(Err(said)));
         }
-        let answer = self.state().copy_metadata(from, to, tables);
-        Box::pin(std::future::ready(answer))
+        let response = self.state().copy_metadata(from, to, tables);
+        Box::pin(std::future::ready(response))
     }
 
     fn set_order_topics<'a>(
@@ -1161,14 +1165,14 @@ impl ClusterAdmin for FakeKube {
         let call = state.calls;
         let crash = state.crash.filter(|(at, _)| *at == call);
         state.crashed |= crash.is_some();
-        let mut answer = Ok(());
+        let mut response = Ok(());
         if crash.is_none_or(|(_, crash)| crash == CrashPoint::After) {
-            answer = state.change_members(leader, change);
+            response = state.change_members(leader, change);
         }
         if crash.is_some() {
-            answer = Err("the process died".to_owned());
+            response = Err("the process died".to_owned());
         }
-        Box::pin(std::future::ready(answer))
+        Box::pin(std::future::ready(response))
     }
 }
 

@@ -201,8 +201,8 @@ impl ClusterAdmin for RemotingAdmin {
             });
             let mut reports = BTreeMap::new();
             let mut tables = Vec::new();
-            for (pod, answer) in asked.buffer_unordered(IN_FLIGHT).collect::<Vec<_>>().await {
-                if let Some((report, table)) = answer {
+            for (pod, response) in asked.buffer_unordered(IN_FLIGHT).collect::<Vec<_>>().await {
+                if let Some((report, table)) = response {
                     reports.insert(pod, report);
                     tables.push(table);
                 }
@@ -217,7 +217,9 @@ impl ClusterAdmin for RemotingAdmin {
                     }
                     if unread == Some(target.broker_name.as_str()) {
                         let told = self.admin.unread_messages(&target.address).await;
-                        report.unread = told.ok().and_then(|answer| BrokerBacklog::read(&answer));
+                        report.unread = told
+                            .ok()
+                            .and_then(|response| BrokerBacklog::read(&response));
                     }
                 }
                 if report.is_none() {
@@ -342,7 +344,7 @@ pub(crate) fn is_master(replication: &ReplicationStatus) -> bool {
     }
 }
 
-/// The server's message, or why there was no answer.
+/// The server's message, or why there was no response.
 fn error_message(error: admin::AdminError) -> String {
     match error {
         admin::AdminError::Refused { remark, .. } if !remark.is_empty() => remark,
@@ -418,7 +420,7 @@ impl RemotingAdmin {
     }
 }
 
-/// Whether the answer came from this broker. After a pod is gone, another one may have its address.
+/// Whether the response came from this broker. After a pod is gone, another one may have its address.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerTarget) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
@@ -428,8 +430,10 @@ fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerTarget) 
 fn registered_broker_id(table: &ClusterInfo, target: &BrokerTarget) -> Option<i64> {
     let address = target.registered_address.as_ref()?;
     let group = table.broker_addr_table.get(&target.broker_name)?;
-    let mut ids = group.broker_addrs.iter();
-    ids.find(|(_, listed)| *listed == address)
+    group
+        .broker_addrs
+        .iter()
+        .find(|(_, listed)| *listed == address)
         .map(|(id, _)| *id)
 }
 

@@ -75,7 +75,7 @@ impl Default for OperatorMetrics {
                 metrics.restarts.clone(),
             );
             registry.register(
-                "objects_swept",
+                "objects_pruned",
                 "Objects deleted because they were no longer wanted",
                 metrics.pruned.clone(),
             );

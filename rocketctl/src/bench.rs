@@ -47,7 +47,7 @@ pub(crate) struct CommonBenchArgs {
     /// Send each message to the next queue; without it, each connection uses one queue.
     #[arg(long)]
     around: bool,
-    /// Send this many requests per second in all. Default: send the next request when an answer arrives.
+    /// Send this many requests per second in all. Default: send the next request when a response arrives.
     #[arg(long)]
     rate: Option<f64>,
     /// Length of the measurement in seconds.

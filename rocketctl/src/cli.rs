@@ -46,13 +46,13 @@ pub(crate) struct GlobalArgs {
     /// The name servers were given with -n.
     #[arg(skip)]
     is_remote: bool,
-    /// Folder of the local clusters (default: $XDG_DATA_HOME/rocketcluster or ~/.local/share/rocketcluster)
-    #[arg(long, global = true, env = "ROCKETCTL_DATA_DIR", value_name = "FOLDER")]
+    /// Directory of the local clusters (default: $XDG_DATA_HOME/rocketcluster or ~/.local/share/rocketcluster)
+    #[arg(long, global = true, env = "ROCKETCTL_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The local cluster to use, if several are running
     #[arg(long = "local", global = true, value_name = "[NAMESPACE/]NAME")]
     local: Option<String>,
-    /// Use TLS, like -Dtls.enable=true for the original's tools
+    /// Use TLS, like -Dtls.enable=true for upstream's tools
     #[arg(long, global = true, env = "ROCKETCTL_TLS")]
     tls: bool,
     /// File with the settings of TLS (tls.client.certPath and others; default: /etc/rocketmq/tls.properties if it exists)
@@ -63,14 +63,9 @@ pub(crate) struct GlobalArgs {
         value_name = "FILE"
     )]
     tls_config: Option<PathBuf>,
-    /// Folder with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use TLS, and check the servers
-    #[arg(
-        long,
-        global = true,
-        env = "ROCKETCTL_TLS_FOLDER",
-        value_name = "FOLDER"
-    )]
-    tls_folder: Option<PathBuf>,
+    /// Directory with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use TLS, and check the servers
+    #[arg(long, global = true, env = "ROCKETCTL_TLS_DIR", value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
     /// File with a second CA to trust, while the servers move from one to the other
     #[arg(
         long,
@@ -100,7 +95,7 @@ impl GlobalArgs {
     pub(crate) fn identity(&self) -> anyhow::Result<admin::ClientIdentity> {
         Ok(admin::ClientIdentity {
             given: self.client()?,
-            // Without a home folder there are no local clusters.
+            // Without a home directory there are no local clusters.
             local: self.data_root().ok(),
             local_first: false,
         })
@@ -117,14 +112,14 @@ impl GlobalArgs {
         })?;
         let mut options = properties.tls();
         let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
-        if self.tls || self.tls_folder.is_some() {
+        if self.tls || self.tls_dir.is_some() {
             set("tls.enable", "true");
         }
-        if let Some(folder) = &self.tls_folder {
-            let file = |name: &str| folder.join(name).display().to_string();
+        if let Some(directory) = &self.tls_dir {
+            let file = |name: &str| directory.join(name).display().to_string();
             set("tls.client.authServer", "true");
             set("tls.client.trustCertPath", &file("ca.crt"));
-            if folder.join("tls.key").exists() {
+            if directory.join("tls.key").exists() {
                 set("tls.client.certPath", &file("tls.crt"));
                 set("tls.client.keyPath", &file("tls.key"));
             }
@@ -134,9 +129,10 @@ impl GlobalArgs {
         }
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
         // A file of a server may enforce TLS there. This says nothing about this call.
-        let tls = match settings.connect {
-            true => Some(TlsContext::for_client(settings)?),
-            false => None,
+        let tls = if settings.connect {
+            Some(TlsContext::for_client(settings)?)
+        } else {
+            None
         };
         if tls.is_some() {
             for warning in warnings {
@@ -224,7 +220,7 @@ enum Command {
 }
 
 impl Command {
-    /// Why a global option has no effect on this command, if so. Such a call is refused, because its answer would be about
+    /// Why a global option has no effect on this command, if so. Such a call is refused, because its response would be about
     /// another cluster than the user thinks.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {

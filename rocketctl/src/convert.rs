@@ -203,18 +203,20 @@ const POD_FIELDS: [(&str, &str); 7] = [
 ];
 
 fn pod_settings(old: &Value) -> Map<String, Value> {
-    let fields = POD_FIELDS.into_iter().filter_map(|(from, to)| {
-        let value = &old[from];
-        let is_set = match value {
-            Value::Null => false,
-            Value::String(text) => !text.is_empty(),
-            Value::Array(items) => !items.is_empty(),
-            Value::Object(fields) => !fields.is_empty(),
-            _ => true,
-        };
-        is_set.then(|| (to.to_owned(), value.clone()))
-    });
-    fields.collect()
+    POD_FIELDS
+        .into_iter()
+        .filter_map(|(from, to)| {
+            let value = &old[from];
+            let is_set = match value {
+                Value::Null => false,
+                Value::String(text) => !text.is_empty(),
+                Value::Array(items) => !items.is_empty(),
+                Value::Object(fields) => !fields.is_empty(),
+                _ => true,
+            };
+            is_set.then(|| (to.to_owned(), value.clone()))
+        })
+        .collect()
 }
 
 /// Size and class of a volume claim template.
@@ -351,11 +353,13 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
             &mut old.lost,
         );
         let value = |key: &str| -> Option<String> {
-            let found = files.iter().find_map(|file| {
-                let properties = Properties::parse(file.as_bytes()).ok()?;
-                properties.get(key).map(str::to_owned)
-            });
-            found.map(|value| value.trim().to_owned())
+            files
+                .iter()
+                .find_map(|file| {
+                    let properties = Properties::parse(file.as_bytes()).ok()?;
+                    properties.get(key).map(str::to_owned)
+                })
+                .map(|value| value.trim().to_owned())
         };
         old.elects |= value("enableDLegerCommitLog").as_deref() == Some("true");
         if value("brokerRole").as_deref() == Some("SLAVE") {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use remoting::Credentials;
 
-/// Reads a file as the original's tools have it (`conf/tools.yml`). Without one, `ROCKETMQ_ACCESS_KEY` and
+/// Reads a file as upstream's tools have it (`conf/tools.yml`). Without one, `ROCKETMQ_ACCESS_KEY` and
 /// `ROCKETMQ_SECRET_KEY` count, then the file in `ROCKETMQ_HOME`. There is no option for the secret, because others could
 /// read it in the list of processes.
 pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
@@ -18,8 +18,8 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
         return Ok(Some(Arc::new(found)));
     }
     let home = variable("ROCKETMQ_HOME").filter(|home| !home.is_empty());
-    let of_the_original = home.map(|home| PathBuf::from(home).join("conf/tools.yml"));
-    match of_the_original.filter(|file| file.exists()) {
+    let of_upstream = home.map(|home| PathBuf::from(home).join("conf/tools.yml"));
+    match of_upstream.filter(|file| file.exists()) {
         Some(file) => Ok(Some(Arc::new(from_file(&file)?))),
         None => Ok(None),
     }
@@ -86,9 +86,9 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_the_original_is_read_and_its_secret_not_shown() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tools.yml");
+    fn the_file_of_upstream_is_read_and_its_secret_not_shown() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("tools.yml");
         std::fs::write(&path, "accessKey: rocketmq2\nsecretKey: 12345678\n").unwrap();
         let found = from_file(&path).unwrap();
         assert_eq!(

@@ -3,7 +3,7 @@
 //! server.
 //!
 //! `local` runs a RocketCluster on this computer, `admin` sends administrative requests, `mqadmin` has the commands of
-//! the original's tool, `message` sends and consumes, `bench` measures, `console` serves web pages, `kubernetes` is the kubectl plugin, and `convert`
+//! upstream's tool, `message` sends and consumes, `bench` measures, `console` serves web pages, `kubernetes` is the kubectl plugin, and `convert`
 //! reads the objects of other operators. `backup` saves and restores the store of a broker.
 
 #[macro_use]

@@ -620,15 +620,15 @@ impl CliConsumer {
             ..PullMessageRequestHeader::default()
         };
         let request = RemotingCommand::request(request_code::PULL_MESSAGE).with_header(&header);
-        let answer = self
+        let response = self
             .admin
             .client()
             .invoke(address, request, PULL_TIMEOUT)
             .await?;
-        match answer.code {
+        match response.code {
             response_code::SUCCESS => {
-                let next: PullMessageResponseHeader = answer.header()?;
-                let messages = records(&answer.body)
+                let next: PullMessageResponseHeader = response.header()?;
+                let messages = records(&response.body)
                     .map(|r| Ok(MessageExt::from(&r?)))
                     .collect::<Result<Vec<_>>>()?;
                 Ok((messages, next.next_begin_offset, false))
@@ -636,7 +636,7 @@ impl CliConsumer {
             response_code::PULL_NOT_FOUND
             | response_code::PULL_RETRY_IMMEDIATELY
             | response_code::PULL_OFFSET_MOVED => {
-                let next: PullMessageResponseHeader = answer.header()?;
+                let next: PullMessageResponseHeader = response.header()?;
                 Ok((
                     Vec::new(),
                     next.next_begin_offset,
@@ -646,7 +646,7 @@ impl CliConsumer {
             code => Err(AdminError::Refused {
                 address: address.to_owned(),
                 code,
-                remark: answer.remark.unwrap_or_default(),
+                remark: response.remark.unwrap_or_default(),
             }
             .into()),
         }
@@ -769,8 +769,9 @@ mod tests {
             .flat_map(|broker| (0..4).map(|id| queue(broker, id)))
             .collect();
         let tried = |start| -> Vec<_> {
-            let tried = attempts(&queues, start).map(|(q, a)| (a.as_str(), q.queue_id));
-            tried.collect()
+            attempts(&queues, start)
+                .map(|(q, a)| (a.as_str(), q.queue_id))
+                .collect()
         };
         assert_eq!(tried(1), [("a", 1), ("b", 0), ("a", 2)]);
         assert_eq!(tried(7), [("b", 3), ("a", 0), ("a", 1)]);

@@ -36,9 +36,10 @@ pub(crate) fn print(text: &str) {
 
 /// A line with text of others, such as a message. On a terminal, its control characters are shown and have no effect.
 pub(crate) fn sanitize(line: &str) -> Cow<'_, str> {
-    match std::io::stdout().is_terminal() {
-        true => escaped(line, "\t"),
-        false => line.into(),
+    if std::io::stdout().is_terminal() {
+        escaped(line, "\t")
+    } else {
+        line.into()
     }
 }
 
@@ -75,9 +76,10 @@ impl OutputFormat {
             OutputFormat::Yaml => serde_saphyr::to_string(value)?,
             OutputFormat::Json | OutputFormat::Table => serde_json::to_string_pretty(value)? + "\n",
         };
-        match std::io::stdout().is_terminal() {
-            true => print(&escaped(&text, "\t\n")),
-            false => print(&text),
+        if std::io::stdout().is_terminal() {
+            print(&escaped(&text, "\t\n"))
+        } else {
+            print(&text)
         }
         Ok(())
     }

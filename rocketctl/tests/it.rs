@@ -1,4 +1,4 @@
-//! Tests of the laptop runner with real processes. Every test has its own data folder and therefore its own network.
+//! Tests of the laptop runner with real processes. Every test has its own data directory and therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "it/containers.rs"]
@@ -18,18 +18,18 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct LocalClusterFixture {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl LocalClusterFixture {
     fn new() -> Self {
         Self {
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
         }
     }
 
     fn file(&self, spec: &str) -> PathBuf {
-        let path = self.folder.path().join("cluster.yaml");
+        let path = self.directory.path().join("cluster.yaml");
         let text = format!(
             "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {spec}\n"
         );
@@ -46,7 +46,7 @@ impl LocalClusterFixture {
     }
 
     fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.directory.path().join("data")
     }
 
     fn command(&self, args: &[&str]) -> Command {
@@ -506,7 +506,7 @@ fn users_and_certificates_come_from_the_same_file() {
         let (sent, why) = send("billing", password, topic);
         assert!(!sent && why.contains("billing"), "{why}");
     }
-    let user = f.folder.path().join("billing.yml");
+    let user = f.directory.path().join("billing.yml");
     let keys = format!("accessKey: billing\nsecretKey: {billing}\n");
     std::fs::write(&user, keys).unwrap();
     let consume = ["consume", "--credentials", user.to_str().unwrap(), "-t"];
@@ -526,7 +526,7 @@ fn users_and_certificates_come_from_the_same_file() {
     let refused = f.fails(1, &["up", "-d", "-f", other.to_str().unwrap()]);
     assert!(refused.contains("names the Secret my-cert"), "{refused}");
     assert_eq!(pids(), before);
-    let stranger = f.folder.path().join("elsewhere");
+    let stranger = f.directory.path().join("elsewhere");
     let list = [
         "topic",
         "list",
@@ -760,8 +760,11 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         f.ok(&["send", "-t", "orders", "-m", "x", "-c", "5", "-q"]);
     };
     let brokers = || -> Vec<(Value, Value)> {
-        let all = f.pods().into_iter().filter(|p| p["program"] == "mqbroker");
-        all.map(|p| (p["name"].clone(), p["pid"].clone())).collect()
+        f.pods()
+            .into_iter()
+            .filter(|p| p["program"] == "mqbroker")
+            .map(|p| (p["name"].clone(), p["pid"].clone()))
+            .collect()
     };
     up(3);
     let three = brokers();
@@ -877,7 +880,7 @@ fn it_is_the_servers_by_its_first_argument_or_its_name() {
     let f = LocalClusterFixture::new();
     assert!(f.ok(&["mqnamesrv", "-p"]).contains("listenPort=9876"));
     assert!(f.ok(&["mqbroker", "-p"]).contains("listenPort=10911"));
-    let link = f.folder.path().join("mqnamesrv");
+    let link = f.directory.path().join("mqnamesrv");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_rocketctl"), &link).unwrap();
     let output = Command::new(&link).arg("-p").output().unwrap();
     assert!(text(&output.stdout).contains("listenPort=9876"));

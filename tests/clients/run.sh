@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Unmodified clients from their registries against a cluster of two masters and one name server: Apache Java client 4.9.8 and
-# 5.3.3, Go client, C++ client (over Python), Node client, the 5.x clients for Java, Go, Python, Node and Rust, mqadmin of both versions, Apache's benchmark programs; the original servers and ours on the same store or in the same group;
+# 5.3.3, Go client, C++ client (over Python), Node client, the 5.x clients for Java, Go, Python, Node and Rust, mqadmin of both versions, Apache's benchmark programs; upstream servers and ours on the same store or in the same group;
 # and a dledger group that loses its leader.
 #
 #   tests/clients/run.sh                  everything
 #   tests/clients/run.sh java-4.9.8 go    only these parts: java-4.9.8 java-5.3.3 binary-4.9.8 binary-5.3.3 go python node mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3 grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger
 #   SCENARIOS=sync,pull tests/clients/run.sh java-4.9.8
-#   SERVERS=java tests/clients/run.sh     the same with the original servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
-#   NAMESRV=ours SERVERS=java …           our name server with the original brokers
-#   KEEP=1                                keeps the cluster's folders after a success, too
+#   SERVERS=java tests/clients/run.sh     the same with upstream servers (SERVERS_VERSION=4.9.7 or 5.3.3), to check the tests themselves
+#   NAMESRV=ours SERVERS=java …           our name server with upstream brokers
+#   KEEP=1                                keeps the cluster's directories after a success, too
 #   RECORD=1 SERVERS=java SERVERS_VERSION=5.3.3 tests/clients/run.sh mqadmin-5.3.3
 #                                         records the expected output of mqadmin 5.3.3; the same for mqadmin-4.9.8
 #   tests/clients/run.sh prepare          only fetches and builds what the tests need besides our servers
@@ -33,7 +33,7 @@ say() { printf '%s\n' "$*"; }
 now() { printf '[%4d s] %s\n' $((SECONDS - began)) "$*"; }
 
 # ---- clients and other requirements: built once and cached; a stamp file has the checksum of their sources
-package() { # package NAME VERSION POM-FOLDER
+package() { # package NAME VERSION POM-DIR
   local dir=$out/$1-$2 sum
   sum=$(find "$3" -name '*.java' -o -name pom.xml | sort | xargs cat | sha256sum)
   if [ "$(cat "$dir/stamp" 2>/dev/null)" != "$sum" ]; then
@@ -43,7 +43,7 @@ package() { # package NAME VERSION POM-FOLDER
     printf '%s\n' "$sum" > "$dir/stamp"
   fi
 }
-if [ "$servers" = java ]; then # the parts that combine ours with the original make no sense here
+if [ "$servers" = java ]; then # the parts that combine ours with upstream make no sense here
   for i in "${!parts[@]}"; do case ${parts[i]} in store-* | replication | dledger | mqadmin-ours | secured-* | users-* | grpc-*) unset 'parts[i]' ;; esac; done
 fi
 packages=()
@@ -138,10 +138,10 @@ if [ -z "$bin" ] && [ "$servers${NAMESRV:-}" != java ]; then
   (cd ../.. && cargo build --profile quick --locked -q -p namesrv -p broker $(! has mqadmin-ours || echo -p rocketctl)) || exit 1
   bin=$(cd ../.. && cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/quick
 fi
-# Our broker and the original in one group, each as master and as slave, and the migration of a running cluster.
+# Our broker and upstream in one group, each as master and as slave, and the migration of a running cluster.
 original() { ORIGINAL_SERVERS=$out ROCKETCLUSTER_BIN=$bin "$suite"; }
 if has replication; then
-  now "the scenarios of ours and the original in one group, and with users"
+  now "the scenarios of ours and upstream in one group, and with users"
   suite=$(../suite.sh original) || exit 1
 fi
 jvm() { # jvm VERSION CLASS OPTIONS...: starts an original server
@@ -216,7 +216,7 @@ admin_cluster() { # admin_cluster PART NUMBER
     [ "$servers" != java ] || host=127.0.0.1
     { namesrv=${admin_namesrv[$part]} broker_conf "$name" "$host" $port | grep -vE '^(brokerId|brokerRole|storePath|transactionCheckInterval|recallMessageEnable|enablePropertyFilter)'
       printf '%s\n' "brokerId=$id" "brokerRole=$role" haListenPort=$((port + 5)) "storePathRootDir=$work/$part/$name-$id" "storePathCommitLog=$work/$part/$name-$id/commitlog" mappedFileSizeCommitLog=67108864
-      echo enablePropertyFilter=false # the default of the original
+      echo enablePropertyFilter=false # the default of upstream
       [ "$servers" = java ] || printf 'httpPort=0\nbindAddress=%s\n' "$host"
     } > "$work/$part-$base.conf"
     if [ "$servers" = java ]; then start "$part-$base" jvm "$servers_version" org.apache.rocketmq.broker.BrokerStartup -c "$work/$part-$base.conf"
@@ -264,7 +264,7 @@ collect() {
 commands() { # commands PART
   local version=${1#*-} namesrv=${admin_namesrv[$1]} texts=$PWD/mqadmin program=
   [ "$version" != ours ] || version=5.3.3 program=$bin/rocketctl
-  mkdir -p "$work/$1/home" && cd "$work/$1/home" || return # some commands create files in their working folder
+  mkdir -p "$work/$1/home" && cd "$work/$1/home" || return # some commands create files in their working directory
   client "$version" mqadmin --dir "$work/$1/home" --text "$texts/$version.txt" --record "${RECORD:-}" --program "$program" --only "${COMMANDS:-}"
 }
 grpc=($net.11:30911:38081 $net.12:30911:38081) # what the 5.x clients need to know of the brokers
@@ -326,12 +326,12 @@ verdict() { # verdict NAME LOG MOVES FAILURES PID
   done
   echo "PASS benchmark $1: $(grep -E "$3" "$2" | tail -n 1)"; good=$((good + 1))
 }
-# The steps of docs/migration.md, with our broker and the original taking turns on one folder. Each must find the messages of the other, including delayed ones, after
+# The steps of docs/migration.md, with our broker and upstream taking turns on one directory. Each must find the messages of the other, including delayed ones, after
 # orderly stops, after kill -9 and after retention.
 documented() { # documented NAME: prints the commands with this mark in docs/migration.md
   awk -v mark="<!-- tests/clients: $1 -->" '$0 ~ mark { found = 1 } found && /^ *```$/ { exit } inside { sub(/^   /, ""); print } found && /^ *```sh$/ { inside = 1 }' ../../docs/migration.md
 }
-follow() { # follow NAME: runs these commands in the broker's folder
+follow() { # follow NAME: runs these commands in the broker's directory
   local commands; commands=$(documented "$1")
   [ -n "$commands" ] || { echo "docs/migration.md has no commands for $1" >&2; return 1; }
   (cd "$home" && exec env PATH="$bin:$PATH" timeout $longest bash -eu -c "$commands")
@@ -348,10 +348,10 @@ exchange() { # exchange VERSION
     printf 'httpPort=%s\nbindAddress=%s\nhaListenPort=%s\n' $((port + 2)) "$address" $((port + 1))
     # Small files, so that there are several. Retention does not delete them by itself.
     printf 'mappedFileSizeCommitLog=2097152\nmappedFileSizeConsumeQueue=40000\nmaxHashSlotNum=5000\nmaxIndexNum=12000\n'
-    # The original refuses requests that waited 200 ms for a thread, which can happen on a busy machine.
+    # Upstream refuses requests that waited 200 ms for a thread, which can happen on a busy machine.
     printf 'waitTimeMillsInSendQueue=10000\ndiskMaxUsedSpaceRatio=95\ncleanFileForciblyEnable=false\nfileReservedTime=1\ndeleteWhen=%02d\n' $((($(date +%-H) + 12) % 24))
   } > "$home/conf/broker.conf"
-  # The scripts in the folder bin of Apache's distribution.
+  # The scripts in the directory bin of Apache's distribution.
   { declare -p open out work; declare -f jvm; printf 'echo $$ > broker.pid\njvm %s org.apache.rocketmq.broker.BrokerStartup "$@"\n' "$version"; } > "$home/bin/run"
   echo 'exec bash bin/run "$@"' > "$home/bin/mqbroker"
   echo 'kill "$(cat broker.pid)"; while kill -0 "$(cat broker.pid)" 2> /dev/null; do read -rt 0.1 <> <(:) || :; done' > "$home/bin/mqshutdown.bash"
@@ -362,7 +362,7 @@ exchange() { # exchange VERSION
     if [ "$kind" = ours ]; then follow check && follow start; else follow start-java; fi || { bad=$((bad + 1)); break; }
     line=$(client 4.9.8 store --topic "Store_${version//./}_$$" --name "broker-s$version" --broker "$address:$port" --state "$store.state" \
       --seen "$seen" --cut "$cut" --fill "$fill" --retain "$retain" --times "$times" | grep -E '^(PASS|FAIL) ') || line=${line:-FAIL ended early}
-    echo "${line%% *} $kind broker on the folder: ${line#* }"
+    echo "${line%% *} $kind broker on the directory: ${line#* }"
     case $line in PASS*) good=$((good + 1)) ;; *) bad=$((bad + 1)); break ;; esac
     if [ "$how" = kill ]; then
       # Committed offsets are saved every few seconds. A kill may lose the last ones, but no message.
@@ -397,7 +397,7 @@ start_mortal() { # start_mortal NAME: starts a broker that is killed on purpose,
 master() { # master BROKER NAMESRV: prints the address of the registered master, or fails
   cluster_table "$2" | grep -oE "\"$1\":\{[^}]*\{[^}]*" | grep -oE '[{,]"?0"?:"[0-9.]+' | grep -oE '[0-9.]+$'
 }
-# A group of the original with a DLedger log, and our dledger group as the second cluster to which it is migrated.
+# A group of upstream with a DLedger log, and our dledger group as the second cluster to which it is migrated.
 start_old_group() {
   start_namesrv $net.4 namesrv-o
   printf '%s\n' brokerClusterName=old brokerName=broker-o brokerIP1=127.0.0.1 listenPort=28911 haListenPort=28916 "namesrvAddr=$net.4:$namesrv_port" "storePathRootDir=$work/broker-o" \

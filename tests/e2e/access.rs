@@ -19,7 +19,7 @@ use crate::scenarios::{NAMESRV, RATE, cluster};
 /// Messages of each client that speaks gRPC.
 const MESSAGES: u32 = 200;
 
-/// One client uses only addresses of the nodes, another one only those inside, at the same time. The fast port answers
+/// One client uses only addresses of the nodes, another one only those inside, at the same time. The VIP channel port answers
 /// under both.
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
@@ -74,8 +74,10 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
         .external_address
         .context("no address for gRPC outside")?;
     let entry = entry.split(';').next().unwrap_or_default();
-    let addresses = status.brokers.iter();
-    let addresses = addresses.filter_map(|broker| broker.external_address.as_deref());
+    let addresses = status
+        .brokers
+        .iter()
+        .filter_map(|broker| broker.external_address.as_deref());
     for address in addresses {
         for topic in ["grpc-outside", "grpc-inside"] {
             let topic = TopicConfig {

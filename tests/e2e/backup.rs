@@ -47,7 +47,7 @@ fn s3(space: &TestNamespace) -> Value {
                 "name": "s3", "image": image, "imagePullPolicy": "IfNotPresent", "command": command, "workingDir": "/tmp",
                 "readinessProbe": {"tcpSocket": {"port": 7070}, "periodSeconds": 1},
                 "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}, "readOnlyRootFilesystem": true},
-                // Each folder in the server's folder is a bucket.
+                // Each directory in the server's directory is a bucket.
                 "volumeMounts": [mount("/tmp", "tmp"), mount("/s3/meta", "meta"), mount("/s3/data", "data"), mount("/s3/data/backups", "bucket")],
             }],
             "volumes": [{"name": "s3", "emptyDir": {}}],

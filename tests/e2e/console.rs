@@ -73,7 +73,7 @@ pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamesp
     Ok(())
 }
 
-/// Waits until the status says that the console is ready, and its first page has an answer of the broker.
+/// Waits until the status says that the console is ready, and its first page has a response of the broker.
 async fn wait_for_console(space: &TestNamespace) -> Result<()> {
     wait_until("the console to show the broker", async || {
         let status = space.get::<RocketCluster>("demo").await?.status;

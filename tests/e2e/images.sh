@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # tests/e2e/images.sh OUT [IMAGE...]: builds the images of the Dockerfile as docker-archives OUT/IMAGE.tar. It uses buildah and needs no Docker engine.
 #
-# It uses the stages of the Dockerfile, but takes the binaries from ROCKETCLUSTER_BIN, a folder with static release builds
-# (default: the output folder of the command below). REPOSITORY and TAG name the images: $REPOSITORY/mqbroker:$TAG.
+# It uses the stages of the Dockerfile, but takes the binaries from ROCKETCLUSTER_BIN, a directory with static release builds
+# (default: the output directory of the command below). REPOSITORY and TAG name the images: $REPOSITORY/mqbroker:$TAG.
 #   RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target $(uname -m)-unknown-linux-gnu
 set -euo pipefail
 cd "$(dirname "$0")/../.."

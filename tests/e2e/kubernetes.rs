@@ -39,14 +39,14 @@ pub(crate) struct TestEnvironment {
     /// Images are `<repository>/mqbroker:<tag>` and so on.
     pub(crate) repository: String,
     pub(crate) tag: String,
-    /// Root folder of the repository.
+    /// Root directory of the repository.
     pub(crate) root: PathBuf,
     /// Version and number of nodes of the cluster.
     version: String,
     nodes: usize,
     /// Collected numbers of all scenarios.
     pub(crate) stats: DisruptionStats,
-    /// Folder with the scripts of the cluster, if `run.sh` started it. Only then can the tests cut a node's power.
+    /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests cut a node's power.
     pub(crate) scripts: Option<PathBuf>,
 }
 
@@ -54,7 +54,7 @@ impl TestEnvironment {
     pub(crate) async fn connect() -> Result<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"))
             .parent()
-            .context("the repository's folder")?
+            .context("the repository's directory")?
             .to_path_buf();
         let variable =
             |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
@@ -241,9 +241,11 @@ impl TestEnvironment {
 
     /// Runs a script of the cluster, such as `node-down.sh`.
     pub(crate) async fn script(&self, name: &str, arguments: &[&str]) -> Result<()> {
-        let folder = self.scripts.as_ref().context("no cluster of our own")?;
+        let directory = self.scripts.as_ref().context("no cluster of our own")?;
         run(
-            self.command("bash").arg(folder.join(name)).args(arguments),
+            self.command("bash")
+                .arg(directory.join(name))
+                .args(arguments),
             None,
         )
         .await

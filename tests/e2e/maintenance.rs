@@ -305,11 +305,11 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
         wait_until("every broker to be replaced", async || {
             let now = space.pods("demo", "broker").await?;
             for group in ["demo-broker-0-", "demo-broker-1-"] {
-                let away = restarting
+                let away: Vec<String> = restarting
                     .observe(&now)
                     .into_iter()
-                    .filter(|pod| pod.starts_with(group));
-                let away: Vec<String> = away.collect();
+                    .filter(|pod| pod.starts_with(group))
+                    .collect();
                 if away.len() > worst.len() {
                     worst = away;
                 }
@@ -336,15 +336,17 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
 /// The process of a pod on this machine.
 fn process_of(pod: &Pod, program: &str) -> Result<Pid> {
     let uid = pod.uid().unwrap_or_default();
-    let is_its = |folder: &std::path::Path| {
-        let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let is_its = |directory: &std::path::Path| {
+        let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or_default();
         read("comm").trim() == program && read("cgroup").replace('_', "-").contains(&uid)
     };
     let entries = fs::read_dir("/proc")?.filter_map(|entry| Some(entry.ok()?.path()));
-    let found = entries.filter(|folder| is_its(folder)).find_map(|folder| {
-        let number = folder.file_name()?.to_str()?.parse().ok()?;
-        Pid::from_raw(number)
-    });
+    let found = entries
+        .filter(|directory| is_its(directory))
+        .find_map(|directory| {
+            let number = directory.file_name()?.to_str()?.parse().ok()?;
+            Pid::from_raw(number)
+        });
     found.with_context(|| format!("no process {program} of {}", pod.name_any()))
 }
 

@@ -57,8 +57,10 @@ fn election_term(cluster: &RocketCluster) -> u64 {
 
 /// Brokers that do not have the current settings yet.
 fn outdated(cluster: &RocketCluster) -> Vec<String> {
-    let brokers = cluster.status.iter().flat_map(|s| &s.brokers);
-    brokers
+    cluster
+        .status
+        .iter()
+        .flat_map(|s| &s.brokers)
         .filter(|b| !b.up_to_date)
         .map(|b| b.pod.clone())
         .collect()
@@ -537,8 +539,10 @@ fn leader_of(cluster: &RocketCluster) -> Result<String> {
 
 /// The term of the only group's leader.
 fn term_of(cluster: &RocketCluster) -> Result<i64> {
-    let groups = cluster.status.iter().flat_map(|s| &s.broker_groups);
-    groups
+    cluster
+        .status
+        .iter()
+        .flat_map(|s| &s.broker_groups)
         .filter_map(|g| g.term)
         .next()
         .context("no term is told")

@@ -4,7 +4,7 @@
 #   tests/e2e/run.sh [SCENARIO...]     all scenarios, or those whose name contains one of the words
 #   tests/e2e/run.sh prepare           only fetches and builds what the tests need besides our programs
 #
-# ROCKETCLUSTER_BIN  folder with static builds of our programs (default: built here)
+# ROCKETCLUSTER_BIN  directory with static builds of our programs (default: built here)
 # E2E_KUBECONFIG     use this cluster instead of starting one; E2E_LOAD is then run with each image archive (kind: "kind load image-archive")
 # NODES              nodes of the cluster started here (default 3; the power cut of a node needs two, or three if a dledger group must survive it)
 # E2E_KEEP           keep the namespaces and the cluster at the end

@@ -144,7 +144,7 @@ fn merge(into: &mut Value, defaults: &Value) {
 /// The API server accepts every manifest of this repository with strict checks: no unknown field, no wrong type, all
 /// CEL rules and admission.
 async fn manifests_are_strictly_valid(space: TestNamespace) -> Result<()> {
-    for folder in ["crds/", "deploy/", "examples/"] {
+    for directory in ["crds/", "deploy/", "examples/"] {
         let mut kubectl = space.world.command("kubectl");
         run(
             kubectl.args([
@@ -154,7 +154,7 @@ async fn manifests_are_strictly_valid(space: TestNamespace) -> Result<()> {
                 "--dry-run=server",
                 "--validate=strict",
                 "-f",
-                folder,
+                directory,
             ]),
             None,
         )
@@ -222,7 +222,7 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
         ),
         (
             cluster(&long, "single-master", json!({})),
-            "at most 41 letters",
+            "at most 41 characters",
         ),
         (
             cluster("9x", "single-master", json!({})),

@@ -37,9 +37,14 @@ async fn send(
     let request = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
         .with_header(&header)
         .with_body(body.to_owned());
-    let answer = rig.invoke_broker(request).await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-    answer.header().unwrap()
+    let response = rig.invoke_broker(request).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
+    response.header().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

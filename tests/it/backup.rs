@@ -80,8 +80,8 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
     }
     read_up_to(2).await;
 
-    let folder = tempfile::tempdir().unwrap();
-    let to = BackupRepository::create(folder.path().join("saved").to_str().unwrap()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let to = BackupRepository::create(directory.path().join("saved").to_str().unwrap()).unwrap();
     let mut source = BackupSource::new(root.clone(), None);
     source.back_up(&to, now_ms()).await.unwrap();
     send(&rig, "broker-a", "d").await;
@@ -91,10 +91,10 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
     read_up_to(5).await;
     source.back_up(&to, now_ms()).await.unwrap();
 
-    restore(&to, &folder.path().join("store"), Some(at), None)
+    restore(&to, &directory.path().join("store"), Some(at), None)
         .await
         .unwrap();
-    let mut config = broker_config(&rig.name_server, folder.path());
+    let mut config = broker_config(&rig.name_server, directory.path());
     config.broker_name = "broker-b".to_owned();
     let restored = Broker::start(config.validate().unwrap()).await.unwrap();
     let address = restored.state.node.listen_address().to_string();

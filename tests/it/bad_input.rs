@@ -14,7 +14,7 @@ async fn connect(address: SocketAddr) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
 }
 
-/// Checks that the server closes the connection without an answer.
+/// Checks that the server closes the connection without a response.
 async fn expect_closed(stream: &mut TcpStream, what: &str) {
     let mut rest = Vec::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
@@ -118,9 +118,9 @@ async fn requests_without_sense_are_refused_with_a_text() {
         for serialize_type in [SerializeType::Json, SerializeType::RocketMq] {
             let mut request = RemotingCommand::request(9999).with_body(&b"body"[..]);
             request.serialize_type = serialize_type;
-            let answer = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
-            assert_eq!(answer.code, response_code::REQUEST_CODE_NOT_SUPPORTED);
-            assert_eq!(answer.remark.unwrap(), " request type 9999 not supported");
+            let response = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
+            assert_eq!(response.code, response_code::REQUEST_CODE_NOT_SUPPORTED);
+            assert_eq!(response.remark.unwrap(), " request type 9999 not supported");
         }
     }
     // Requests without header fields, with a field of the wrong type, or with an unexpected body.
@@ -167,15 +167,15 @@ async fn requests_without_sense_are_refused_with_a_text() {
                     .with_ext("queueId", "many")
                     .with_ext("e", "many")
                     .with_body(body);
-                let answer = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
+                let response = rig.client.invoke(address, request, TIMEOUT).await.unwrap();
                 assert_ne!(
-                    answer.code,
+                    response.code,
                     response_code::SUCCESS,
                     "{}",
                     request_code::name(code)
                 );
                 assert!(
-                    answer.remark.is_some_and(|remark| !remark.is_empty()),
+                    response.remark.is_some_and(|remark| !remark.is_empty()),
                     "{} is refused without a text",
                     request_code::name(code)
                 );

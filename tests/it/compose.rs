@@ -39,8 +39,12 @@ fn services(compose: &Value) -> BTreeMap<String, BTreeMap<String, Value>> {
 }
 
 fn strings(value: Option<&Value>) -> Vec<&str> {
-    let list = value.and_then(Value::as_array).into_iter().flatten();
-    list.map(|v| v.as_str().unwrap()).collect()
+    value
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .map(|v| v.as_str().unwrap())
+        .collect()
 }
 
 /// Replaces `${NAME:-default}` by the default.
@@ -106,7 +110,7 @@ fn broker_config(path: &Path) -> BrokerConfig {
 }
 
 #[test]
-fn every_image_is_a_target_of_the_dockerfile_with_the_folder_that_its_volume_needs() {
+fn every_image_is_a_target_of_the_dockerfile_with_the_directory_that_its_volume_needs() {
     let dockerfile = fs::read_to_string(root().join("Dockerfile")).unwrap();
     for (name, service) in services(&compose()) {
         let image = image(&service);

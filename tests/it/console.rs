@@ -53,37 +53,38 @@ impl ConsoleClient {
         Self(address)
     }
 
-    /// Returns the status and everything else of the answer.
+    /// Returns the status and everything else of the response.
     async fn request(&self, first: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.0).await.unwrap();
         let (host, length) = (self.0, body.len());
-        let host = match headers.contains("host: ") {
-            true => String::new(),
-            false => format!("host: {host}\r\n"),
+        let host = if headers.contains("host: ") {
+            String::new()
+        } else {
+            format!("host: {host}\r\n")
         };
         let request = format!(
             "{first} HTTP/1.1\r\n{host}connection: close\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        let response = String::from_utf8(response).unwrap();
+        let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+        (status, response)
     }
 
     async fn page(&self, path: &str) -> String {
-        let (status, answer) = self.request(&format!("GET {path}"), "", "").await;
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+        let (status, response) = self.request(&format!("GET {path}"), "", "").await;
+        assert_eq!(status, 200, "{path}: {response}");
+        response
     }
 
     /// The JSON form of a page, as soon as the brokers' answers have arrived.
     async fn json(&self, path: &str, done: impl Fn(&Value) -> bool) -> Value {
         let started = Instant::now();
         loop {
-            let answer = self.page(path).await;
-            let body = answer.split_once("\r\n\r\n").unwrap().1;
+            let response = self.page(path).await;
+            let body = response.split_once("\r\n\r\n").unwrap().1;
             let value = serde_json::from_str(body).unwrap();
             if done(&value) {
                 return value;
@@ -162,9 +163,9 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
         "/assets/console.css",
         "/?lang=zh",
     ] {
-        let answer = browser.page(path).await;
-        assert!(answer.contains("frame-ancestors 'none'"), "{path}");
-        assert!(!answer.contains("<script>alert"), "{path}");
+        let response = browser.page(path).await;
+        assert!(response.contains("frame-ancestors 'none'"), "{path}");
+        assert!(!response.contains("<script>alert"), "{path}");
     }
     assert!(
         browser
@@ -211,16 +212,16 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
     let form = "topic=orders&to=end";
     assert_eq!(browser.post("/groups/billing/reset", form).await.0, 403);
     let form = format!("{form}&token={token}");
-    let (status, answer) = browser.post("/groups/billing/reset", &form).await;
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = browser.post("/groups/billing/reset", &form).await;
+    assert_eq!(status, 200, "{response}");
     let offset = admin.consumer_offset(&broker, "billing", "orders", 0).await;
-    assert_eq!(offset.unwrap(), Some(3), "{answer}");
+    assert_eq!(offset.unwrap(), Some(3), "{response}");
 
     // A search is kept for everybody, by the name servers.
     let search = "topic=orders&tag=new&from=-1h";
     let form = format!("token={token}&name=new+ones&{search}&back=/messages?topic=orders");
-    let (status, answer) = browser.post("/messages", &form).await;
-    assert_eq!(status, 303, "{answer}");
+    let (status, response) = browser.post("/messages", &form).await;
+    assert_eq!(status, 303, "{response}");
     let other = ConsoleClient::start(&rig, false).await;
     let kept = other.page("/messages").await;
     let link = "href=\"/messages?from=-1h&amp;tag=new&amp;topic=orders\"";
@@ -240,8 +241,8 @@ async fn every_page_shows_the_cluster_and_changes_need_leave() {
 
     // A dead letter goes back to its topic.
     let form = format!("token={token}&target=topic&message=%25DLQ%25billing/broker-a/0/1");
-    let (status, answer) = browser.post("/letters/billing", &form).await;
-    assert!(status == 200 && answer.contains("SEND_OK"), "{answer}");
+    let (status, response) = browser.post("/letters/billing", &form).await;
+    assert!(status == 200 && response.contains("SEND_OK"), "{response}");
     let (again, _) = admin.pull(&broker, "orders", 0, 3, 1).await.unwrap();
     assert_eq!(again[0].body, br#"{"id":9007199254740993}"#);
     assert_eq!(again[0].properties.get("RETRY_TOPIC"), None);
@@ -333,11 +334,11 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     admin.create_topic(&broker, &config).await.unwrap();
 
     let browser = ConsoleClient::start_with(&rig, settings.clone()).await;
-    let (status, answer) = browser.request("GET /topics?search=o", "", "").await;
+    let (status, response) = browser.request("GET /topics?search=o", "", "").await;
     let place = "location: /sign-in?to=%2Ftopics%3Fsearch%3Do";
-    assert!(status == 303 && answer.contains(place), "{answer}");
-    let (status, answer) = browser.request("GET /topics.json", "", "").await;
-    assert!(status == 401 && !answer.contains("orders"), "{answer}");
+    assert!(status == 303 && response.contains(place), "{response}");
+    let (status, response) = browser.request("GET /topics.json", "", "").await;
+    assert!(status == 401 && !response.contains("orders"), "{response}");
 
     let page = browser.page("/sign-in?to=/topics").await;
     let token = page.split("name=\"token\" value=\"").nth(1).unwrap();
@@ -349,11 +350,11 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     assert_eq!(sign_in("root", "wrong").await.0, 401);
     let mut cookies = Vec::new();
     for (user, password) in [("root", "secret"), ("clerk", "pencil")] {
-        let (status, answer) = sign_in(user, password).await;
-        let cookie = answer.split("set-cookie: ").nth(1).unwrap_or_default();
+        let (status, response) = sign_in(user, password).await;
+        let cookie = response.split("set-cookie: ").nth(1).unwrap_or_default();
         assert!(
             status == 303 && cookie.contains("HttpOnly"),
-            "{user}: {answer}"
+            "{user}: {response}"
         );
         let cookie = cookie.split(';').next().unwrap().to_owned();
         cookies.push(format!("cookie: {cookie}\r\n"));
@@ -456,10 +457,10 @@ async fn whoever_signs_in_sees_what_the_brokers_allow() {
     // If brokers serve everybody, a password proves nothing.
     let rig = TestCluster::start().await;
     let open = ConsoleClient::start_with(&rig, settings).await;
-    let (status, answer) = open.request("GET /cluster.json", basic, "").await;
+    let (status, response) = open.request("GET /cluster.json", basic, "").await;
     assert!(
-        status == 503 && answer.contains("authenticationEnabled"),
-        "{answer}"
+        status == 503 && response.contains("authenticationEnabled"),
+        "{response}"
     );
     rig.stop().await;
 }

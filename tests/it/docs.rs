@@ -78,9 +78,9 @@ fn value_rows(
 #[test]
 fn the_page_of_the_chart_has_every_value() {
     let read = |name: &str| {
-        let folder =
+        let directory =
             PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../charts/rocketcluster-operator");
-        fs::read_to_string(folder.join(name)).unwrap()
+        fs::read_to_string(directory.join(name)).unwrap()
     };
     let schema: serde_json::Value = serde_json::from_str(&read("values.schema.json")).unwrap();
     let values: serde_json::Value = serde_saphyr::from_str(&read("values.yaml")).unwrap();
@@ -100,12 +100,12 @@ fn the_page_of_the_chart_has_every_value() {
 fn pages() -> BTreeMap<String, String> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let mut pages = BTreeMap::new();
-    let mut folders = vec![root.clone()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
+    let mut directories = vec![root.clone()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|end| end == "md") {
                 let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
                 pages.insert(name.to_owned(), fs::read_to_string(&path).unwrap());
@@ -120,19 +120,20 @@ fn anchors(page: &str) -> Vec<String> {
     let headings = page.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
         let text = heading.trim_start_matches('#').trim().to_lowercase();
-        let kept = text
-            .chars()
-            .filter(|c| c.is_alphanumeric() || "-_ ".contains(*c));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+        text.chars()
+            .filter(|c| c.is_alphanumeric() || "-_ ".contains(*c))
+            .map(|c| if c == ' ' { '-' } else { c })
+            .collect()
     };
     headings.map(anchor).collect()
 }
 
 /// The relative links of a page.
 fn links(page: &str) -> impl Iterator<Item = &str> {
-    let targets = page.split("](").skip(1);
-    let targets = targets.filter_map(|rest| rest.split(')').next());
-    targets.filter(|target| !target.contains("://"))
+    page.split("](")
+        .skip(1)
+        .filter_map(|rest| rest.split(')').next())
+        .filter(|target| !target.contains("://"))
 }
 
 #[test]
@@ -146,14 +147,14 @@ fn the_site_has_every_page_and_no_broken_link() {
         );
     }
     for (name, page) in &pages {
-        let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
         for link in links(page) {
             let (target, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = match (target, target.strip_prefix("../")) {
                 ("", _) => name.clone(),
                 (_, Some(above)) => above.to_owned(),
-                _ if folder.is_empty() => target.to_owned(),
-                _ => format!("{folder}/{target}"),
+                _ if directory.is_empty() => target.to_owned(),
+                _ => format!("{directory}/{target}"),
             };
             let found = pages
                 .get(&target)

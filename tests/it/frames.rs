@@ -1,7 +1,7 @@
-//! Sends recorded requests of unmodified clients, tools and brokers to our servers. The answers must have the form of
+//! Sends recorded requests of unmodified clients, tools and brokers to our servers. The responses must have the form of
 //! the recorded ones: code, header fields, and members of the body.
 //!
-//! The requests that created the recorded topics, groups and clients are sent first. If an answer depends on more
+//! The requests that created the recorded topics, groups and clients are sent first. If a response depends on more
 //! history than that, the test only checks that there is one.
 
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ fn exchanges() -> Vec<RecordedExchange> {
         .collect()
 }
 
-/// The answers to these codes depend on online clients, stored messages or committed offsets, which the recorded
+/// The responses to these codes depend on online clients, stored messages or committed offsets, which the recorded
 /// requests do not fully recreate. They are compared only if the code is the recorded one.
 const DEPENDS_ON_HISTORY: &[i32] = &[
     code::PULL_MESSAGE,
@@ -102,7 +102,7 @@ const POPS: &[i32] = &[
     code::POLLING_INFO,
 ];
 
-/// Cases in which our answer has another code than the recorded one on purpose.
+/// Cases in which our response has another code than the recorded one on purpose.
 fn differs_on_purpose(exchange: &RecordedExchange, ours: i32, recorded: i32) -> bool {
     match (exchange.code, recorded, ours) {
         // Upstream 5.x has a code of its own for an invalid parameter; 4.9 uses the general error.
@@ -204,7 +204,7 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
         }
         let oneway = request.is_oneway();
         let answer = if oneway {
-            // A request with an answer follows, so that this one has been handled.
+            // A request with a response follows, so that this one has been handled.
             client.oneway(address, request).await.unwrap();
             client
                 .invoke(address, RemotingCommand::request(9999), TIMEOUT)

@@ -58,9 +58,9 @@ fn free_port() -> u16 {
 /// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and the sidecar for backups.
 async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     let rig = TestCluster::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let of = async |change: &dyn Fn(&mut broker::BrokerConfig)| {
-        let mut config = broker_config(&rig.name_server, folder.path());
+        let mut config = broker_config(&rig.name_server, directory.path());
         change(&mut config);
         let broker = Broker::start(config.validate().unwrap()).await.unwrap();
         let metrics = broker.metrics();
@@ -78,7 +78,7 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     brokers.extend(
         of(&|config| {
             config.broker_name = "broker-b".to_owned();
-            config.store_path_root_dir = folder.path().join("member").display().to_string();
+            config.store_path_root_dir = directory.path().join("member").display().to_string();
             config.enable_dleger_commit_log = true;
             config.d_leger_peers = format!("n0-127.0.0.1:{}", free_port());
             config.d_leger_self_id = "n0".to_owned();

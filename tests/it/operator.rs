@@ -28,11 +28,11 @@ use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
     let rig = TestCluster::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         broker_id: 1,
         broker_role: BrokerRole::Slave,
-        ..broker_config(&rig.name_server, folder.path())
+        ..broker_config(&rig.name_server, directory.path())
     };
     let slave = Broker::start(config.validate().unwrap()).await.unwrap();
     let target = |pod: &str, id: i64, address: String| BrokerTarget {
@@ -112,10 +112,10 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     let rig = TestCluster::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         broker_name: "broker-b".to_owned(),
-        ..broker_config(&rig.name_server, folder.path())
+        ..broker_config(&rig.name_server, directory.path())
     };
     let second = Broker::start(config.validate().unwrap()).await.unwrap();
     let (from, to) = (
@@ -218,12 +218,12 @@ fn user(mut spec: serde_json::Value) -> DesiredMetadata {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     let rig = TestCluster::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut config = BrokerConfig {
         broker_name: "broker-b".to_owned(),
         authentication_enabled: true,
         authorization_enabled: true,
-        ..broker_config(&rig.name_server, folder.path())
+        ..broker_config(&rig.name_server, directory.path())
     };
     let inner = r#"{"accessKey":"rocketcluster","secretKey":"of-the-brokers"}"#;
     let key = "innerClientAuthenticationCredentials";
@@ -314,11 +314,11 @@ async fn servers_know_each_other_by_the_operators_certificates() {
         .unwrap();
     let authority = security::generate_ca("demo", now).unwrap();
     let secret = security::issue_certificate(&cluster, &authority, now).unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (file, text) in secret {
-        std::fs::write(folder.path().join(file), text).unwrap();
+        std::fs::write(directory.path().join(file), text).unwrap();
     }
-    // The options of the pods, with the folder in which the Secret is here.
+    // The options of the pods, with the directory in which the Secret is here.
     let sets = operator_core::build::build(&cluster).stateful_sets;
     let pod = sets[0]
         .spec
@@ -329,7 +329,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
         .as_ref()
         .unwrap();
     let arguments = pod.containers[0].args.iter().flatten();
-    let here = folder.path().to_str().unwrap();
+    let here = directory.path().to_str().unwrap();
     let arguments = arguments.map(|text| text.replace("/etc/rocketmq-tls", here).into());
     let program = std::iter::once("mqbroker".into());
     let options = config::jvm_args::read(program.chain(arguments), |_| None)
@@ -342,8 +342,8 @@ async fn servers_know_each_other_by_the_operators_certificates() {
         bind_address: "127.0.0.1".to_owned(),
         listen_port: 0,
         http_port: 0,
-        kv_config_path: folder.path().join("kvConfig.json"),
-        config_store_path: folder.path().join("namesrv.properties"),
+        kv_config_path: directory.path().join("kvConfig.json"),
+        config_store_path: directory.path().join("namesrv.properties"),
         tls_options: options.clone(),
         ..NamesrvConfig::default()
     });
@@ -352,7 +352,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
         let config = BrokerConfig {
             broker_id: id,
             broker_role: role,
-            ..broker_config(&name_server, &folder.path().join(id.to_string()))
+            ..broker_config(&name_server, &directory.path().join(id.to_string()))
         };
         let mut settings = config.validate().unwrap();
         settings.tls_options = options.clone();
@@ -375,8 +375,8 @@ async fn servers_know_each_other_by_the_operators_certificates() {
 
     let request = RemotingCommand::request(request_code::REGISTER_BROKER);
     let address = name_server.address().to_string();
-    let answer = admin.client().invoke(&address, request, TIMEOUT);
-    let remark = answer.await.unwrap().remark.unwrap_or_default();
+    let response = admin.client().invoke(&address, request, TIMEOUT);
+    let remark = response.await.unwrap().remark.unwrap_or_default();
     assert!(remark.contains("needs a client certificate"), "{remark}");
     slave.shutdown().await;
     master.shutdown().await;

@@ -45,7 +45,7 @@ struct MasterSlavePair {
     main: FaultProxy,
     clock: Arc<AdjustableClock>,
     client: RemotingClient,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -58,7 +58,7 @@ async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 impl MasterSlavePair {
     async fn start(role: BrokerRole) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let clock = Arc::new(AdjustableClock::default());
         let config = |role: BrokerRole, id: i64| BrokerConfig {
             broker_name: "g".to_owned(),
@@ -68,7 +68,7 @@ impl MasterSlavePair {
             broker_ip1: HOST.to_string(),
             listen_port: 0,
             http_port: 0,
-            store_path_root_dir: folder.path().join(id.to_string()).display().to_string(),
+            store_path_root_dir: directory.path().join(id.to_string()).display().to_string(),
             mapped_file_size_commit_log: 256 << 10,
             mapped_file_size_consume_queue: 20_000,
             max_hash_slot_num: 1_000,
@@ -107,7 +107,7 @@ impl MasterSlavePair {
             main,
             clock,
             client: RemotingClient::new(ClientConfig::default()),
-            _folder: folder,
+            _directory: directory,
         };
         wait_until("the slave follows", || pair.has_slave()).await;
         wait_until("the tables", || {
@@ -214,8 +214,8 @@ fn log(broker: &Broker) -> Vec<u8> {
     out
 }
 
-fn queue_position(answer: &RemotingCommand) -> (i32, i64) {
-    let field = |name: &str| answer.ext(name).unwrap().parse::<i64>().unwrap();
+fn queue_position(response: &RemotingCommand) -> (i32, i64) {
+    let field = |name: &str| response.ext(name).unwrap().parse::<i64>().unwrap();
     (
         i32::try_from(field("queueId")).unwrap(),
         field("queueOffset"),
@@ -246,13 +246,13 @@ impl LoadGenerator {
                         break;
                     }
                     let body = format!("{sender}-{n}-{}", "z".repeat(n % 700));
-                    let answer = send(&client, &address, &body).await;
-                    *codes.entry(answer.code).or_default() += 1;
-                    if answer.code == response_code::SUCCESS {
+                    let response = send(&client, &address, &body).await;
+                    *codes.entry(response.code).or_default() += 1;
+                    if response.code == response_code::SUCCESS {
                         acknowledged
                             .lock()
                             .unwrap()
-                            .insert(body, queue_position(&answer));
+                            .insert(body, queue_position(&response));
                     }
                     // These are enough messages for many chunks, and few enough for a slow machine.
                     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -291,12 +291,12 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
     acknowledged.insert("first".to_owned(), queue_position(&first));
     pair.partition();
     let begun = Instant::now();
-    let answer = pair.send("nobody answers").await;
-    assert_eq!(answer.code, response_code::FLUSH_SLAVE_TIMEOUT);
+    let response = pair.send("nobody answers").await;
+    assert_eq!(response.code, response_code::FLUSH_SLAVE_TIMEOUT);
     assert!(begun.elapsed() >= Duration::from_millis(SLAVE_TIMEOUT_MS.unsigned_abs().into()));
     wait_until("the silent slave is given up", || !pair.has_slave()).await;
-    let answer = pair.send("nobody is there").await;
-    assert_eq!(answer.code, response_code::SLAVE_NOT_AVAILABLE);
+    let response = pair.send("nobody is there").await;
+    assert_eq!(response.code, response_code::SLAVE_NOT_AVAILABLE);
     pair.heal();
     wait_until("it is back", || pair.has_slave()).await;
     let last = pair.send("last").await;
@@ -313,9 +313,9 @@ async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
     pair.partition();
     for n in 0..50 {
         let body = format!("{n}");
-        let answer = pair.send(&body).await;
-        assert_eq!(answer.code, response_code::SUCCESS);
-        acknowledged.insert(body, queue_position(&answer));
+        let response = pair.send(&body).await;
+        assert_eq!(response.code, response_code::SUCCESS);
+        acknowledged.insert(body, queue_position(&response));
     }
     pair.heal();
     pair.assert_replicated(&acknowledged).await;
@@ -342,10 +342,10 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     });
     let sends: Vec<_> = sends.collect();
     let mut acknowledged = AckedMessages::new();
-    for (n, answer) in sends.into_iter().enumerate() {
-        let answer = answer.await.unwrap();
-        assert_eq!(answer.code, response_code::SUCCESS);
-        acknowledged.insert(format!("long-{n}"), queue_position(&answer));
+    for (n, response) in sends.into_iter().enumerate() {
+        let response = response.await.unwrap();
+        assert_eq!(response.code, response_code::SUCCESS);
+        acknowledged.insert(format!("long-{n}"), queue_position(&response));
     }
     let took = begun.elapsed();
     assert!(took >= delay * 2, "a copy takes a round trip: {took:?}");
@@ -357,9 +357,9 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
     });
     for n in 0..20 {
         let body = format!("narrow-{n}-{}", "w".repeat(2_000));
-        let answer = pair.send(&body).await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{n}");
-        acknowledged.insert(body, queue_position(&answer));
+        let response = pair.send(&body).await;
+        assert_eq!(response.code, response_code::SUCCESS, "{n}");
+        acknowledged.insert(body, queue_position(&response));
     }
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
@@ -491,10 +491,15 @@ async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
         for m in 0..20 {
             let body = format!("{n}-{m}");
             let begun = Instant::now();
-            let answer = pair.send(&body).await;
-            assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+            let response = pair.send(&body).await;
+            assert_eq!(
+                response.code,
+                response_code::SUCCESS,
+                "{:?}",
+                response.remark
+            );
             assert!(begun.elapsed() < TIMEOUT / 4);
-            acknowledged.insert(body, queue_position(&answer));
+            acknowledged.insert(body, queue_position(&response));
         }
         assert!(pair.has_slave() && pair.slave.state.copies.is_master_reachable());
     }

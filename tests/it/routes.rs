@@ -25,14 +25,19 @@ async fn a_send_that_creates_a_topic_is_answered_when_the_topic_has_a_route() {
             default_topic_queue_nums: 4,
             ..Default::default()
         };
-        let answer = rig
+        let response = rig
             .invoke_broker(
                 RemotingCommand::request(request_code::SEND_MESSAGE_V2)
                     .with_header(&header)
                     .with_body("body"),
             )
             .await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
         assert_eq!(brokers_of(&rig, &topic).await, 1, "{topic}");
     }
     rig.stop().await;
@@ -43,7 +48,7 @@ async fn a_topic_that_was_created_has_a_route() {
     let rig = TestCluster::start().await;
     for n in 0..TOPICS {
         let topic = format!("made-by-request-{n}");
-        let answer = rig
+        let response = rig
             .invoke_broker(
                 RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
                     .with_ext("topic", topic.as_str())
@@ -56,7 +61,12 @@ async fn a_topic_that_was_created_has_a_route() {
                     .with_ext("order", "false"),
             )
             .await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
         assert_eq!(brokers_of(&rig, &topic).await, 1, "{topic}");
     }
     rig.stop().await;

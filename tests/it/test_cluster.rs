@@ -13,8 +13,8 @@ use remoting::{ClientConfig, RemotingClient};
 /// Longer than any call takes on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The configuration of `broker-a` with a free port and its store in `folder`.
-pub(crate) fn broker_config(name_server: &NameServer, folder: &Path) -> BrokerConfig {
+/// The configuration of `broker-a` with a free port and its store in `directory`.
+pub(crate) fn broker_config(name_server: &NameServer, directory: &Path) -> BrokerConfig {
     BrokerConfig {
         broker_name: "broker-a".to_owned(),
         namesrv_addr: name_server.address().to_string(),
@@ -22,7 +22,7 @@ pub(crate) fn broker_config(name_server: &NameServer, folder: &Path) -> BrokerCo
         broker_ip1: "127.0.0.1".to_owned(),
         listen_port: 0,
         http_port: 0,
-        store_path_root_dir: folder.join("store").display().to_string(),
+        store_path_root_dir: directory.join("store").display().to_string(),
         mapped_file_size_commit_log: 64 * 1024 * 1024,
         shutdown_drain_ms: 0,
         ..BrokerConfig::default()
@@ -34,7 +34,7 @@ pub(crate) struct TestCluster {
     pub(crate) broker: Arc<Broker>,
     pub(crate) client: RemotingClient,
     pub(crate) admin: AdminClient,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl TestCluster {
@@ -44,18 +44,18 @@ impl TestCluster {
     }
 
     pub(crate) async fn start_with(change: impl FnOnce(&mut BrokerConfig)) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let name_server = NameServer::start(NamesrvConfig {
             bind_address: "127.0.0.1".to_owned(),
             listen_port: 0,
             http_port: 0,
-            kv_config_path: folder.path().join("kvConfig.json"),
-            config_store_path: folder.path().join("namesrv.properties"),
+            kv_config_path: directory.path().join("kvConfig.json"),
+            config_store_path: directory.path().join("namesrv.properties"),
             ..NamesrvConfig::default()
         })
         .await
         .unwrap();
-        let mut config = broker_config(&name_server, folder.path());
+        let mut config = broker_config(&name_server, directory.path());
         change(&mut config);
         let broker = Broker::start(config.validate().unwrap()).await.unwrap();
         let client = RemotingClient::new(ClientConfig::default());
@@ -66,7 +66,7 @@ impl TestCluster {
             broker,
             client,
             admin,
-            _folder: folder,
+            _directory: directory,
         };
         rig.wait_until_registered("broker-a").await;
         rig

@@ -1,6 +1,6 @@
 //! The shared state of a broker: data and handles. This crate has no code for requests, replication or elections.
 //!
-//! The folders are floors: a file uses only its own folder and folders on lower floors. The crate `broker` builds on
+//! The directories are layers: a file uses only its own directory and directories on lower layers. The crate `broker` builds on
 //! top of them: requests, replication, dledger groups, registration.
 
 pub mod node;

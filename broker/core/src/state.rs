@@ -59,7 +59,7 @@ pub struct BrokerState {
     pub metadata: BrokerMetadata,
     /// Connected clients.
     pub clients: ClientManagers,
-    /// Sends whose answers wait for the log.
+    /// Sends whose responses wait for the log.
     pub acks: AckTable,
     /// Pulls that wait for messages.
     pub held: PullRequestHoldService,
@@ -312,7 +312,7 @@ impl BrokerState {
         Some(behind <= self.node.in_memory_bytes())
     }
 
-    /// Whether the broker accepts sends, or the code and the remark for the answer. The store may still refuse them.
+    /// Whether the broker accepts sends, or the code and the remark for the response. The store may still refuse them.
     pub fn accepts_sends(&self) -> Result<(), (i32, String)> {
         if self.node.phase() != LifecyclePhase::Running {
             let host = self.node.settings.advertised;
@@ -327,15 +327,15 @@ impl BrokerState {
         Err(self.not_master())
     }
 
-    /// How many messages of each topic wait for a time of their own, as in the answer to 61 and in `config/timermetrics`.
+    /// How many messages of each topic wait for a time of their own, as in the response to 61 and in `config/timermetrics`.
     pub fn timer_metrics(&self) -> Option<String> {
         let table = self.metadata.topics.table();
         self.timers
             .encode_metrics(table.iter().map(|topic| topic.name()))
     }
 
-    /// The answer to a request that only a master serves. A configured slave answers like upstream's; in a dledger
-    /// group the answer says that this member is not the leader.
+    /// The response to a request that only a master serves. A configured slave answers like upstream's; in a dledger
+    /// group the response says that this member is not the leader.
     pub fn not_master(&self) -> (i32, String) {
         let role = self.node.role.current();
         match role.role {
@@ -424,7 +424,7 @@ impl BrokerState {
         reached && era == self.acks.epoch()
     }
 
-    /// Called when a watermark has moved. Sends the answers that were waiting for it, on this thread or, with
+    /// Called when a watermark has moved. Sends the responses that were waiting for it, on this thread or, with
     /// `elsewhere`, on another one.
     pub fn watermark_moved(self: &Arc<Self>, marks: &Watermarks, elsewhere: bool) {
         if elsewhere {

@@ -123,11 +123,11 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
     service: Arc<S>,
     end: ShutdownSignal,
 ) {
-    let answer = service_fn(move |request| {
+    let response = service_fn(move |request| {
         let service = Arc::clone(&service);
         async move {
-            let answer = handle_call(service, peer, limits, request).await;
-            Ok::<_, Infallible>(answer.unwrap_or_else(|failure| ResponseBody::failed(&failure)))
+            let response = handle_call(service, peer, limits, request).await;
+            Ok::<_, Infallible>(response.unwrap_or_else(|failure| ResponseBody::failed(&failure)))
         }
     });
     let begun = InlineCallExecutor::default();
@@ -140,7 +140,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(stream), answer);
+    let connection = builder.serve_connection(TokioIo::new(stream), response);
     tokio::pin!(connection);
     let stopped = end.token.cancelled();
     tokio::pin!(stopped);
@@ -156,7 +156,7 @@ async fn connection<S: MessagingService, IO: AsyncRead + AsyncWrite + Unpin + Se
         let ended = connection.as_mut().poll(cx);
         if ended.is_pending() {
             calls.extend(begun.0.lock().drain(..));
-            // An answer wakes the connection, which sends it.
+            // A response wakes the connection, which sends it.
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
         ended
@@ -178,7 +178,7 @@ async fn handle_call<S: MessagingService>(
     let messages = RequestStream::new(body, limits.request_bytes);
     let from = CallContext::new(&head.headers, peer);
     let path = head.uri.path();
-    /// One row for each method with one answer.
+    /// One row for each method with one response.
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match path.strip_prefix(SERVICE).unwrap_or_default() {

@@ -22,15 +22,18 @@ pub struct CallContext {
     pub peer: SocketAddr,
     /// With which account it has signed the request, if it has.
     pub signed: RequestSignature,
-    /// The time after which it no longer waits for an answer.
+    /// The time after which it no longer waits for a response.
     pub timeout: Option<Duration>,
 }
 
 impl CallContext {
     pub(crate) fn new(headers: &HeaderMap, peer: SocketAddr) -> Self {
         let text = |name| {
-            let value = headers.get(name).and_then(|value| value.to_str().ok());
-            value.unwrap_or_default().to_owned()
+            headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+                .to_owned()
         };
         Self {
             client_id: text("x-mq-client-id"),
@@ -61,10 +64,10 @@ impl RequestSignature {
             .split_once(' ')
             .map_or("", |(_, fields)| fields);
         let field = |name: &str| {
-            let mut fields = fields
+            fields
                 .split(',')
-                .filter_map(|field| field.trim().split_once('='));
-            fields.find_map(|(key, value)| (key == name).then_some(value))
+                .filter_map(|field| field.trim().split_once('='))
+                .find_map(|(key, value)| (key == name).then_some(value))
         };
         let credential = field("Credential").unwrap_or_default();
         let access_key = credential.split('/').next().unwrap_or_default();
@@ -108,7 +111,7 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 pub type TelemetryCommandStream =
     Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
-/// What a broker does for clients. Errors are part of the answers.
+/// What a broker does for clients. Errors are part of the responses.
 #[rustfmt::skip]
 pub trait MessagingService: Send + Sync + 'static {
     fn query_route(&self, from: CallContext, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
@@ -122,7 +125,7 @@ pub trait MessagingService: Send + Sync + 'static {
     fn forward_to_dead_letter_queue(&self, from: CallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
     fn end_transaction(&self, from: CallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
     fn recall_message(&self, from: CallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
-    /// The stream over which a client reports its settings, and gets commands. The client waits for the answer to its first
+    /// The stream over which a client reports its settings, and gets commands. The client waits for the response to its first
     /// settings before it does anything else.
     fn telemetry(self: Arc<Self>, from: CallContext, reports: RequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }

@@ -1,5 +1,5 @@
 //! Messages in the bodies of HTTP/2 requests and answers, as "gRPC over HTTP2" defines them. In front of each message are a byte
-//! that says whether it is compressed, and its length. The outcome of a call is in the trailers of its answer.
+//! that says whether it is compressed, and its length. The outcome of a call is in the trailers of its response.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -142,13 +142,13 @@ fn put(message: &impl Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(PREFIX + length);
     out.put_u8(0);
-    // No answer is longer than the messages of one pop.
+    // No response is longer than the messages of one pop.
     out.put_u32(length as u32);
     // There is enough room, so this cannot fail.
     let _ = message.encode(out);
 }
 
-/// The body of an answer.
+/// The body of a response.
 pub(crate) enum ResponseBody {
     /// Messages that are known, in parts.
     Known(Box<dyn Iterator<Item = Bytes> + Send>),

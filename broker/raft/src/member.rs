@@ -111,7 +111,7 @@ pub struct RaftOutput {
     pub messages: Vec<PeerMessage>,
     /// The new end of the committed part, if it moved.
     pub commit: Option<CommitWatermark>,
-    /// The new role, term or leader. The outcome is unknown to senders that are waiting for an answer in an earlier
+    /// The new role, term or leader. The outcome is unknown to senders that are waiting for a response in an earlier
     /// term.
     pub role: Option<RaftRoleState>,
     /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their changes before it shows
@@ -807,9 +807,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 let due = self.opened && self.ticks >= self.offer_at;
                 if let Some(to) = self.transferee().filter(|_| due) {
                     let taken = self.transfer(to).is_ok();
-                    let again = match taken && self.unfit_at.is_none() {
-                        true => PREFER_TICKS,
-                        false => OFFER_TICKS,
+                    let again = if taken && self.unfit_at.is_none() {
+                        PREFER_TICKS
+                    } else {
+                        OFFER_TICKS
                     };
                     self.offer_at = self.ticks + again;
                     if taken {

@@ -29,23 +29,23 @@ pub enum PeerMessageType {
     AppendResponse = 2,
     /// A candidate asks for a vote.
     Vote = 3,
-    /// The answer to such a request.
+    /// The response to such a request.
     VoteResponse = 4,
     /// The leader's log begins behind the end of the follower's log: the follower begins at the leader's base.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
-    /// The answer to a heartbeat.
+    /// The response to a heartbeat.
     HeartbeatResponse = 7,
     /// Asks the receiver to start an election at once (leadership transfer).
     TimeoutNow = 8,
     /// A member that may not vote or acknowledge reports this, and asks for the commit index.
     Rejoin = 9,
-    /// The commit index at the time of that question.
+    /// The commit index at the time of that request.
     RejoinResponse = 10,
     /// A candidate asks whether it would get a vote.
     PreVote = 11,
-    /// The answer to such a request.
+    /// The response to such a request.
     PreVoteResponse = 12,
 }
 
@@ -95,7 +95,7 @@ pub struct PeerMessage {
     pub term: u64,
     /// Term of the entry at `index`.
     pub log_term: u64,
-    /// In an append, the index before `entries`; in its answer, the last index that agrees; in a vote, the last index
+    /// In an append, the index before `entries`; in its response, the last index that agrees; in a vote, the last index
     /// of the candidate.
     pub index: u64,
     /// The commit index.

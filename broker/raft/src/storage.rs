@@ -74,9 +74,10 @@ impl<L: EntryLog> RaftStorage<L> {
     /// read.
     fn outline(&self, index: u64) -> Option<Entry> {
         self.log.entry(index).as_ref().map(to_entry).or_else(|| {
-            let kind = match self.changes.contains(&index) {
-                true => RaftEntryKind::Change,
-                false => RaftEntryKind::Records,
+            let kind = if self.changes.contains(&index) {
+                RaftEntryKind::Change
+            } else {
+                RaftEntryKind::Records
             };
             let (term, position, len) = (self.log.term(index)?, 0, 0);
             Some(to_entry(&EntryDescriptor {

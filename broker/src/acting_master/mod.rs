@@ -28,7 +28,7 @@ use crate::messaging::worker::ServiceThread;
 use crate::role::ReplicaRole;
 use crate::slave;
 
-/// Limit for the question to a name server for the members of the group.
+/// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn milliseconds(value: impl TryInto<u64>) -> Duration {

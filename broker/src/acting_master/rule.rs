@@ -45,7 +45,7 @@ pub(super) struct MasterAbsenceTracker {
 
 impl MasterAbsenceTracker {
     /// Decides what to do. `members` asks the name servers, and returns `None` if none of them answers. It is called only
-    /// if the answer matters.
+    /// if the response matters.
     pub(super) fn step(
         &mut self,
         view: &SlaveObservation,
@@ -75,9 +75,10 @@ impl MasterAbsenceTracker {
     }
 
     fn end(&mut self) -> ActingMasterDecision {
-        match std::mem::take(&mut self.acts) {
-            true => ActingMasterDecision::End,
-            false => ActingMasterDecision::GoOn,
+        if std::mem::take(&mut self.acts) {
+            ActingMasterDecision::End
+        } else {
+            ActingMasterDecision::GoOn
         }
     }
 }

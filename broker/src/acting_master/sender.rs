@@ -71,9 +71,10 @@ fn request(
         .property(property::PGROUP)
         .and_then(|group| std::str::from_utf8(group).ok())
         .unwrap_or(inner_group);
-    let transaction = match message.half {
-        true => sys_flag::TRANSACTION_PREPARED,
-        false => 0,
+    let transaction = if message.half {
+        sys_flag::TRANSACTION_PREPARED
+    } else {
+        0
     };
     let header = SendMessageRequestHeaderV2 {
         producer_group: group.to_owned(),
@@ -156,17 +157,17 @@ impl EscapeSender {
     ) -> Result<(), String> {
         let mut last = None;
         for to in to {
-            let answer = self
+            let response = self
                 .admin
                 .invoke(&to.address, request(message, to, &self.inner_group))
                 .await;
-            match answer {
-                Ok(answer) if is_stored(answer.code) => return Ok(()),
-                Ok(answer) => {
-                    let remark = answer.remark.unwrap_or_default();
+            match response {
+                Ok(response) if is_stored(response.code) => return Ok(()),
+                Ok(response) => {
+                    let remark = response.remark.unwrap_or_default();
                     last = Some(format!(
                         "{} answered {} {remark}",
-                        to.broker_name, answer.code
+                        to.broker_name, response.code
                     ));
                 }
                 Err(error) => last = Some(format!("{}: {error}", to.broker_name)),

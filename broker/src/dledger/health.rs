@@ -115,9 +115,10 @@ impl LogCapacityMonitor {
     /// because its disk is slower than its senders, it usually accepts appends again in a moment. If its background
     /// flushes hang, it will soon accept none.
     pub(super) fn accepts_appends(&mut self, log: LogHealthSample, now: Instant) -> bool {
-        self.full_since = match log.has_room {
-            true => None,
-            false => self.full_since.or(Some(now)),
+        self.full_since = if log.has_room {
+            None
+        } else {
+            self.full_since.or(Some(now))
         };
         if log.flushed >= log.written || log.flushed != self.flushed {
             (self.flushed, self.flushed_at) = (log.flushed, now);

@@ -266,8 +266,10 @@ pub(super) struct RaftFrameStamper {
 
 impl FrameAppendHook for RaftFrameStamper {
     fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError> {
-        let kind = u8::try_from(kind).ok().and_then(RaftEntryKind::from_u8);
-        let kind = kind.ok_or(PutError::NotLeader)?;
+        let kind = u8::try_from(kind)
+            .ok()
+            .and_then(RaftEntryKind::from_u8)
+            .ok_or(PutError::NotLeader)?;
         let stamped = self
             .gate
             .stamp_as(entry.term, entry.index, kind, position, len)
@@ -315,13 +317,13 @@ impl PersistedRaftState {
     }
 }
 
-/// The file `state` in the folder of the log. It has the hard state, which is synced before any message that depends on
+/// The file `state` in the directory of the log. It has the hard state, which is synced before any message that depends on
 /// it is sent. It also has a position up to which the log was committed, so that a restart need not rebuild the queues
 /// before it.
 ///
 /// | committed position 8 | boot id 16 | SYNC_FLUSH 1 | hard state |
 pub struct RaftStateFile {
-    folder: PathBuf,
+    directory: PathBuf,
     file: SlotFile,
     committed: Arc<AtomicU64>,
     store: Arc<MessageStore>,
@@ -329,22 +331,22 @@ pub struct RaftStateFile {
     flushed: bool,
 }
 
-fn state_path(folder: &Path) -> PathBuf {
-    folder.join("state")
+fn state_path(directory: &Path) -> PathBuf {
+    directory.join("state")
 }
 
 impl RaftStateFile {
     /// `committed`, a position in `store`, is read at each save. `flushed` says whether this member acknowledges only
     /// entries that are on disk.
     pub fn new(
-        folder: &Path,
+        directory: &Path,
         committed: Arc<AtomicU64>,
         store: Arc<MessageStore>,
         flushed: bool,
     ) -> Self {
         Self {
-            folder: folder.to_owned(),
-            file: SlotFile::new(state_path(folder)),
+            directory: directory.to_owned(),
+            file: SlotFile::new(state_path(directory)),
             committed,
             store,
             boot_id: store::boot_id(),
@@ -352,9 +354,9 @@ impl RaftStateFile {
         }
     }
 
-    /// Reads the state file of this folder; `None` without a file.
-    pub fn load(folder: &Path) -> io::Result<Option<PersistedRaftState>> {
-        let path = state_path(folder);
+    /// Reads the state file of this directory; `None` without a file.
+    pub fn load(directory: &Path) -> io::Result<Option<PersistedRaftState>> {
+        let path = state_path(directory);
         let damaged = || {
             io::Error::other(format!(
                 "{} is damaged: empty the member's volume, and it rejoins",
@@ -386,16 +388,17 @@ impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
         // The other members may have committed entries that are only in this member's memory. If a power cut takes
         // them, that must not look like the loss of entries that this member acknowledged.
-        let kept = match self.flushed {
-            true => self.store.flushed(),
-            false => self.store.written(),
+        let kept = if self.flushed {
+            self.store.flushed()
+        } else {
+            self.store.written()
         };
         let committed = self.committed.load(Ordering::Acquire).min(kept);
         let mut bytes = committed.to_be_bytes().to_vec();
         bytes.extend_from_slice(&self.boot_id);
         bytes.push(u8::from(self.flushed));
         bytes.extend_from_slice(&state.encode());
-        fs::create_dir_all(&self.folder)?;
+        fs::create_dir_all(&self.directory)?;
         self.file.save(&bytes)
     }
 }
@@ -407,8 +410,8 @@ mod tests {
     use super::*;
 
     /// A store whose log is written and flushed up to this position.
-    fn log_up_to(position: u64, folder: &Path) -> Arc<MessageStore> {
-        let mut config = store::StoreConfig::new(folder.join("store"));
+    fn log_up_to(position: u64, directory: &Path) -> Arc<MessageStore> {
+        let mut config = store::StoreConfig::new(directory.join("store"));
         config.segment_size = 4096;
         config.message_index_enable = false;
         let store = MessageStore::open(config, Arc::new(store::SystemClock)).unwrap();
@@ -416,7 +419,7 @@ mod tests {
         store
     }
 
-    fn saved(folder: &Path, flushed: bool) -> PersistedRaftState {
+    fn saved(directory: &Path, flushed: bool) -> PersistedRaftState {
         let hard = HardState {
             term: 3,
             vote: 2,
@@ -428,9 +431,9 @@ mod tests {
         let committed = Arc::new(AtomicU64::new(4096));
         let log = tempfile::tempdir().unwrap();
         let store = log_up_to(8192, log.path());
-        let mut file = RaftStateFile::new(folder, committed, store, flushed);
+        let mut file = RaftStateFile::new(directory, committed, store, flushed);
         file.save(&hard).unwrap();
-        let saved = RaftStateFile::load(folder).unwrap().unwrap();
+        let saved = RaftStateFile::load(directory).unwrap().unwrap();
         assert_eq!((&saved.hard, saved.committed), (&hard, 4096));
         saved
     }

@@ -2,7 +2,7 @@
 //! acknowledged.
 //!
 //! A leader shows a change to its clients at once and appends it to the log ([`ReplicatedMetadata`]). So a message of a new
-//! topic lies behind the entry that creates the topic. The client that asked for the change gets its answer when the
+//! topic lies behind the entry that creates the topic. The client that asked for the change gets its response when the
 //! change is committed and applied. A thread on every member applies committed changes in log order, and clients see no
 //! message behind a change that is not applied. If a leader is replaced before its change is committed, the change is
 //! taken back.
@@ -161,7 +161,7 @@ fn begin_from(
 }
 
 impl ReplicatedMetadata {
-    /// `saved` is what [`MetadataCheckpoint::load`] found in the folder of the log.
+    /// `saved` is what [`MetadataCheckpoint::load`] found in the directory of the log.
     pub fn new(
         store: Arc<MessageStore>,
         files: MetadataFiles,
@@ -281,9 +281,10 @@ impl ReplicatedMetadata {
 
     /// Why the threads of the tables have stopped, if they have.
     pub(super) fn failure(&self) -> Option<String> {
-        match self.failed.load(Ordering::Acquire) {
-            true => self.failure.lock().clone(),
-            false => None,
+        if self.failed.load(Ordering::Acquire) {
+            self.failure.lock().clone()
+        } else {
+            None
         }
     }
 
@@ -764,7 +765,7 @@ impl MetadataCheckpointer {
         [topics, groups, users]: [bool; 3],
     ) -> bool {
         let files = &self.tables.files;
-        let index = MetadataCheckpoint::path(&files.folder);
+        let index = MetadataCheckpoint::path(&files.directory);
         let encode = |saved: &MetadataCheckpoint| serde_json::to_string(saved).unwrap_or_default();
         let topics = topics.then(|| broker.metadata.topics.encode_file(agreed.topics()));
         let groups = groups.then(|| broker.metadata.groups.encode_file(agreed.groups()));

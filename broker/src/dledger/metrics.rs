@@ -73,7 +73,7 @@ impl DLedgerHandle {
                 i64::from(m.voter)
             }),
             (
-                "member_sure",
+                "member_recovered",
                 "1 when the member may vote and acknowledge",
                 |m| i64::from(m.sure),
             ),

@@ -84,9 +84,10 @@ impl PeerIdentities {
 }
 
 fn flush_mode(member: &PeerIdentity) -> &'static str {
-    match member.sync_flush {
-        true => "SYNC_FLUSH",
-        false => "ASYNC_FLUSH",
+    if member.sync_flush {
+        "SYNC_FLUSH"
+    } else {
+        "ASYNC_FLUSH"
     }
 }
 

@@ -36,7 +36,7 @@ use crate::role::{self, MasterAddress};
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 /// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many ticks at most.
 const MAX_TICKS_AT_ONCE: u32 = 5;
-/// Limit for the answer to a question to the group's thread.
+/// Limit for the response to a request to the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for the transfer of the leadership before a stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,8 +150,8 @@ pub struct DLedgerHandle {
 
 /// What is read before the store is opened.
 pub struct DLedgerBootstrap {
-    /// The folder of the log and of the state file.
-    pub folder: PathBuf,
+    /// The directory of the log and of the state file.
+    pub directory: PathBuf,
     /// A position up to which the log is committed.
     pub committed: u64,
     saved: Option<PersistedRaftState>,
@@ -165,16 +165,16 @@ pub struct DLedgerBootstrap {
 /// Reads the state file and binds the port, before the store is opened.
 pub fn prepare(
     config: &DLedgerConfig,
-    folder: PathBuf,
+    directory: PathBuf,
     bind: SocketAddr,
 ) -> io::Result<DLedgerBootstrap> {
     debug_assert!(config.peers.contains_key(&config.id));
     let (listener, _) = remoting::listen::bind(bind)?;
-    let saved = RaftStateFile::load(&folder)?;
-    let restored = saved.is_none() && folder.join(store::RESTORED).exists();
+    let saved = RaftStateFile::load(&directory)?;
+    let restored = saved.is_none() && directory.join(store::RESTORED).exists();
     Ok(DLedgerBootstrap {
-        tables: metadata::MetadataCheckpoint::load(&folder).map_err(io::Error::other)?,
-        folder,
+        tables: metadata::MetadataCheckpoint::load(&directory).map_err(io::Error::other)?,
+        directory,
         committed: match &saved {
             Some(saved) => saved.committed,
             // Only committed entries are backed up.
@@ -211,7 +211,7 @@ impl DLedgerHandle {
         let committed = prepared.committed.min(store.written());
         let committed = Arc::new(AtomicU64::new(committed));
         let state_file = RaftStateFile::new(
-            &prepared.folder,
+            &prepared.directory,
             Arc::clone(&committed),
             Arc::clone(&store),
             flushed,
@@ -237,7 +237,7 @@ impl DLedgerHandle {
             RaftMember::new(settings, saved.or(begun.flatten()), log, state_file, gate)
                 .map_err(io::Error::other)?;
         // From now on the member has a state. If that is lost, it must not begin again.
-        match fs::remove_file(prepared.folder.join(store::RESTORED)) {
+        match fs::remove_file(prepared.directory.join(store::RESTORED)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
@@ -334,20 +334,20 @@ impl DLedgerHandle {
     }
 
     fn ask<T>(&self, event: impl FnOnce(ReplySender<T>) -> DriverEvent) -> Option<T> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.inbox.push(event(answer));
+        let (response, answered) = mpsc::sync_channel(1);
+        self.inbox.push(event(response));
         answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
 
     /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is `None`.
     pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
-        self.ask(|answer| DriverEvent::Transfer(to, answer))
+        self.ask(|response| DriverEvent::Transfer(to, response))
             .unwrap_or(Err(RaftRequestError::Busy))
     }
 
     /// Asks for one membership change.
     pub fn change(&self, change: MembershipChange) -> Result<(), RaftRequestError> {
-        self.ask(|answer| DriverEvent::Change(change, answer))
+        self.ask(|response| DriverEvent::Change(change, response))
             .unwrap_or(Err(RaftRequestError::Busy))
     }
 
@@ -356,7 +356,7 @@ impl DLedgerHandle {
         self.status.lock().clone()
     }
 
-    /// The answer to DLEDGER_STATUS (20101).
+    /// The response to DLEDGER_STATUS (20101).
     pub fn report(&self) -> DLedgerStatus {
         let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let mut report = DLedgerStatus {
@@ -568,16 +568,16 @@ impl RaftDriver {
                         return Err(RaftMemberError::State(why));
                     }
                     DriverEvent::Retire => self.member.retire()?,
-                    DriverEvent::Transfer(to, answer) => {
+                    DriverEvent::Transfer(to, response) => {
                         let to = to.or_else(|| self.member.successor());
                         let done = to.map_or(Err(RaftRequestError::NotLeader), |to| {
                             self.member.transfer(to)
                         });
-                        let _ = answer.send(done);
+                        let _ = response.send(done);
                     }
-                    DriverEvent::Change(change, answer) => {
+                    DriverEvent::Change(change, response) => {
                         let done = self.member.propose(change)?.map(|_| ());
-                        let _ = answer.send(done);
+                        let _ = response.send(done);
                     }
                     DriverEvent::Stop => return Ok(()),
                 }
@@ -908,8 +908,12 @@ impl RaftDriver {
 
     /// Registers with the name servers some time after a member came back ([`REGISTER_AFTER`]).
     fn reregister(&mut self, status: &RaftStatus) {
-        let active = status.members.iter().filter(|m| m.active).map(|m| m.id);
-        let active: BTreeSet<u64> = active.collect();
+        let active: BTreeSet<u64> = status
+            .members
+            .iter()
+            .filter(|m| m.active)
+            .map(|m| m.id)
+            .collect();
         let now = Instant::now();
         if !active.is_subset(&self.active) {
             self.register_at = Some(now + REGISTER_AFTER);

@@ -24,7 +24,7 @@ use crate::leases::handle::ReceiptHandle;
 use crate::leases::queue::PopBatchId;
 use crate::leases::{PopQueueId, PopSource};
 
-/// Limits for the properties of users, as in the original.
+/// Limits for the properties of users, as in upstream.
 const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
 /// A message group must be shorter than this.
@@ -112,7 +112,7 @@ pub(super) struct ValidatedMessage {
     pub(super) group: Option<String>,
 }
 
-/// Checks a message in the same order as the original. `most` is the limit for its body.
+/// Checks a message in the same order as upstream. `most` is the limit for its body.
 pub(super) fn validate_message(
     topic: &str,
     message: Message,
@@ -322,7 +322,7 @@ pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     Some(next.into_iter().map(|time| time as i64).collect())
 }
 
-/// The code for an answer of the broker.
+/// The code for a response of the broker.
 pub(super) fn status(code: i32, remark: Option<&str>) -> Status {
     let translated = match code {
         response_code::SUCCESS => return Status::ok(),
@@ -353,18 +353,20 @@ pub(super) struct PoppedMessage<'a> {
     pub(super) repeats: i32,
 }
 
-/// Entries of a list in the answer to a pop: source, queue, and value.
+/// Entries of a list in the response to a pop: source, queue, and value.
 fn entries(list: Option<&str>) -> impl Iterator<Item = (&str, &str, &str)> {
-    let entries = list.unwrap_or_default().split(';');
-    entries.filter_map(|entry| {
+    list.unwrap_or_default().split(';').filter_map(|entry| {
         let mut parts = entry.split(' ');
         Some((parts.next()?, parts.next()?, parts.next()?))
     })
 }
 
-/// The messages of an answer to POP_MESSAGE. A message from a retry topic has its handle with it.
-pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<PoppedMessage<'a>> {
-    let Ok(header) = answer.header::<PopMessageResponseHeader>() else {
+/// The messages of a response to POP_MESSAGE. A message from a retry topic has its handle with it.
+pub(super) fn popped<'a>(
+    response: &'a RemotingCommand,
+    broker_name: &str,
+) -> Vec<PoppedMessage<'a>> {
+    let Ok(header) = response.header::<PopMessageResponseHeader>() else {
         return Vec::new();
     };
     let starts: BTreeMap<i32, i64> = entries(header.start_offset_info.as_deref())
@@ -374,7 +376,7 @@ pub(super) fn popped<'a>(answer: &'a RemotingCommand, broker_name: &str) -> Vec<
     let repeats: BTreeMap<(&str, &str), i32> = entries(header.order_count_info.as_deref())
         .filter_map(|(source, place, count)| Some(((source, place), count.parse().ok()?)))
         .collect();
-    let all = records(&answer.body).map_while(Result::ok);
+    let all = records(&response.body).map_while(Result::ok);
     all.filter_map(|record| {
         let (queue, offset) = (record.queue_id, record.queue_offset);
         let own = record.property(property::POP_CK);
@@ -417,9 +419,10 @@ pub(super) fn to_grpc_message(record: &RecordView<'_>) -> Message {
             String::from_utf8_lossy(name),
             String::from_utf8_lossy(value),
         );
-        match RESERVED.contains(&&*name) {
-            true => own.insert(name.into_owned(), value.into_owned()),
-            false => users.insert(name.into_owned(), value.into_owned()),
+        if RESERVED.contains(&&*name) {
+            own.insert(name.into_owned(), value.into_owned())
+        } else {
+            users.insert(name.into_owned(), value.into_owned())
         };
     }
     let (body, body_encoding) = body(record.sys_flag, record.body);
@@ -517,7 +520,7 @@ impl<'a> TransactionId<'a> {
         })
     }
 
-    /// From the answer to a send.
+    /// From the response to a send.
     pub(super) fn of_send(msg_id: &str, queue_offset: i64, message_id: &'a str) -> Option<Self> {
         Some(Self {
             log_offset: MessageId::parse(msg_id)?.offset,
@@ -577,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_stays_in_the_queue_where_the_original_puts_it() {
+    fn a_group_stays_in_the_queue_where_upstream_puts_it() {
         for (group, queue) in [
             ("a", 0),
             ("group-0", 1),
@@ -593,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_checked_and_gets_the_properties_of_the_original() {
+    fn a_message_is_checked_and_gets_the_properties_of_upstream() {
         let sent = validate_message(
             "T",
             message(SystemProperties {

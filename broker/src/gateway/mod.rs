@@ -39,7 +39,7 @@ use crate::leases::record::LeaseRecordWriter;
 use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::processor::{self, RequestDispatcher};
 
-/// Longest request: 32 messages of 4 MiB, as in the original.
+/// Longest request: 32 messages of 4 MiB, as in upstream.
 const REQUEST_BYTES: usize = 130 << 20;
 /// Calls of a connection at the same time.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
@@ -51,7 +51,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that a consumer waits for messages in one call.
 const MAX_POLL: Duration = Duration::from_secs(20);
-/// The answer of a poll must be on its way this long before the client gives up.
+/// The response of a poll must be on its way this long before the client gives up.
 const POLL_MARGIN: Duration = Duration::from_millis(500);
 /// Limits for the time that a consumer has for a message, in ms.
 const INVISIBLE_MS: std::ops::RangeInclusive<i64> = 10_000..=12 * 3_600_000;
@@ -121,7 +121,7 @@ pub(crate) async fn serve(
     tokio::join!(serving, renewing);
 }
 
-/// Answers that say in a field whether the call has succeeded.
+/// Responses that say in a field whether the call has succeeded.
 trait GrpcResponse: Default {
     fn with(self, status: Status) -> Self;
 }
@@ -154,9 +154,10 @@ fn combined_status<'a>(mut all: impl Iterator<Item = &'a Option<Status>>) -> Sta
     let Some(Some(first)) = all.next() else {
         return Status::new(code::BAD_REQUEST, "the request is empty");
     };
-    match all.all(|other| other.as_ref().is_some_and(|other| other.code == first.code)) {
-        true => first.clone(),
-        false => Status::new(code::MULTIPLE_RESULTS, "see the entries"),
+    if all.all(|other| other.as_ref().is_some_and(|other| other.code == first.code)) {
+        first.clone()
+    } else {
+        Status::new(code::MULTIPLE_RESULTS, "see the entries")
     }
 }
 
@@ -170,12 +171,13 @@ fn topic_of(resource: Option<Resource>) -> Result<String, Status> {
 
 fn group_of(resource: Option<Resource>) -> Result<String, Status> {
     let name = resource.unwrap_or_default().name;
-    match name.trim().is_empty() {
-        false => Ok(name),
-        true => Err(Status::new(
+    if name.trim().is_empty() {
+        Err(Status::new(
             code::ILLEGAL_CONSUMER_GROUP,
             "the name of the consumer group is empty",
-        )),
+        ))
+    } else {
+        Ok(name)
     }
 }
 
@@ -316,9 +318,10 @@ impl GrpcGateway {
         let queues = topic.config.write_queue_nums;
         let group = sent.group.as_deref();
         let queue = group.map_or(-1, |group| messages::queue_of_group(group, queues));
-        let flags = match is_half {
-            true => sys_flag::TRANSACTION_PREPARED,
-            false => 0,
+        let flags = if is_half {
+            sys_flag::TRANSACTION_PREPARED
+        } else {
+            0
         };
         let born = match sent.born_timestamp {
             0 => self.broker.node.clock.now_ms(),
@@ -333,8 +336,8 @@ impl GrpcGateway {
             .with_ext("g", born.to_string())
             .with_ext("i", sent.properties)
             .with_body(sent.body);
-        let answer = session.invoke(request, patience).await?;
-        let stored: SendMessageResponseHeader = answer.header().map_err(unreadable)?;
+        let response = session.invoke(request, patience).await?;
+        let stored: SendMessageResponseHeader = response.header().map_err(unreadable)?;
         let transaction =
             TransactionId::of_send(&stored.msg_id, stored.queue_offset, &sent.message_id);
         let transaction = transaction.filter(|_| is_half);
@@ -374,8 +377,10 @@ impl GrpcGateway {
         if is_new {
             session.heartbeat().await?;
         }
-        let asked = request.long_polling_timeout.map(|time| time.millis());
-        let asked = asked.and_then(|time| u64::try_from(time).ok());
+        let asked = request
+            .long_polling_timeout
+            .map(|time| time.millis())
+            .and_then(|time| u64::try_from(time).ok());
         let poll = asked.map_or(MAX_POLL, Duration::from_millis).min(MAX_POLL);
         let left = from.timeout.unwrap_or(MAX_POLL + POLL_MARGIN);
         let poll = poll.min(left.saturating_sub(POLL_MARGIN));
@@ -401,10 +406,10 @@ impl GrpcGateway {
         let gateway = Arc::clone(self);
         // The call ends when the client goes, but the broker must know what becomes of the messages.
         tokio::spawn(async move {
-            let answer = session.invoke(command, poll + DEFAULT_CALL_TIMEOUT).await;
-            let (messages, batches) = match answer {
-                Ok(answer) => {
-                    let (messages, batches) = gateway.popped(&header, &answer);
+            let response = session.invoke(command, poll + DEFAULT_CALL_TIMEOUT).await;
+            let (messages, batches) = match response {
+                Ok(response) => {
+                    let (messages, batches) = gateway.popped(&header, &response);
                     (Ok(messages), batches)
                 }
                 Err(status) => (Err(status), BTreeMap::new()),
@@ -424,15 +429,15 @@ impl GrpcGateway {
         })
     }
 
-    /// The messages of an answer, and the batch from each queue.
+    /// The messages of a response, and the batch from each queue.
     fn popped(
         &self,
         header: &PopMessageRequestHeader,
-        answer: &RemotingCommand,
+        response: &RemotingCommand,
     ) -> (Vec<Message>, BTreeMap<PopQueueId, PopBatchId>) {
         let mut batches = BTreeMap::new();
         let mut all = Vec::new();
-        for popped in messages::popped(answer, self.broker.node.name()) {
+        for popped in messages::popped(response, self.broker.node.name()) {
             batches.insert(popped.handle.queue, popped.handle.batch);
             let mut message = messages::to_grpc_message(&popped.record);
             message.topic = Some(Resource::named(&*header.topic));
@@ -500,12 +505,13 @@ impl GrpcGateway {
     /// on to it.
     fn check_held(&self, claimed: &AckTarget) -> Result<(), Status> {
         let is_master = self.broker.node.is_master();
-        match !is_master || leases::is_held(&self.broker, &claimed.claim()) {
-            true => Ok(()),
-            false => Err(Status::new(
+        if !is_master || leases::is_held(&self.broker, &claimed.claim()) {
+            Ok(())
+        } else {
+            Err(Status::new(
                 code::INVALID_RECEIPT_HANDLE,
                 "the receipt handle has expired, or the message is acknowledged",
-            )),
+            ))
         }
     }
 
@@ -517,7 +523,7 @@ impl GrpcGateway {
     ) -> Result<(), Status> {
         let claimed = self.resolve_handle(group, topic, handle).await?;
         if let Err(expired) = self.check_held(&claimed) {
-            // The client repeats an acknowledgement if it got no answer to the first one.
+            // The client repeats an acknowledgement if it got no response to the first one.
             let ends = claimed.handle.batch.pop_time + claimed.handle.invisible_ms;
             let is_repeated = self.broker.node.clock.now_ms() < ends
                 && leases::is_acknowledged(&self.broker, &claimed.claim());
@@ -556,10 +562,10 @@ impl GrpcGateway {
             invisible_time: time,
         };
         let command = RemotingCommand::request(request_code::CHANGE_MESSAGE_INVISIBLETIME);
-        let answer = session
+        let response = session
             .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
             .await?;
-        let new: ChangeInvisibleTimeResponseHeader = answer.header().map_err(unreadable)?;
+        let new: ChangeInvisibleTimeResponseHeader = response.header().map_err(unreadable)?;
         let handle = ReceiptHandle {
             batch: PopBatchId {
                 start: claimed.handle.offset,
@@ -666,10 +672,10 @@ impl GrpcGateway {
             recall_handle: request.recall_handle,
         };
         let command = RemotingCommand::request(request_code::RECALL_MESSAGE);
-        let answer = session
+        let response = session
             .invoke(command.with_header(&header), DEFAULT_CALL_TIMEOUT)
             .await?;
-        let recalled: RecallMessageResponseHeader = answer.header().map_err(unreadable)?;
+        let recalled: RecallMessageResponseHeader = response.header().map_err(unreadable)?;
         Ok(RecallMessageResponse {
             message_id: recalled.msg_id,
             ..RecallMessageResponse::default()
@@ -722,15 +728,18 @@ impl GrpcGateway {
     /// A message that a push consumer could not handle comes again after these times.
     fn consumer_backoff(&self, group: &str) -> RetryPolicy {
         let config = self.broker.metadata.groups.find(group);
-        let own = config.as_ref();
-        let own = own.and_then(|config| messages::retry_times(&config.group_retry_policy));
-        let next = own.unwrap_or_else(|| {
-            let levels = self.broker.schedule.levels();
-            (1..=levels.max())
-                .map(|level| levels.delay_ms(level))
-                .collect()
-        });
-        let next = next.into_iter().map(messages::duration);
+        let own = config
+            .as_ref()
+            .and_then(|config| messages::retry_times(&config.group_retry_policy));
+        let next = own
+            .unwrap_or_else(|| {
+                let levels = self.broker.schedule.levels();
+                (1..=levels.max())
+                    .map(|level| levels.delay_ms(level))
+                    .collect()
+            })
+            .into_iter()
+            .map(messages::duration);
         RetryPolicy {
             max_attempts: config
                 .map_or(16, |config| config.retry_max_times)
@@ -985,7 +994,7 @@ impl grpc::MessagingService for GrpcGateway {
         session.attach(commands.clone());
         tokio::spawn(async move {
             while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
-                // Answers of the client to other commands have no effect here.
+                // Responses of the client to other commands have no effect here.
                 let Some(settings) = report.settings else {
                     continue;
                 };

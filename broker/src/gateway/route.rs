@@ -49,9 +49,10 @@ pub(super) async fn queues(
         }
         None => Some("MIXED"),
     };
-    let outside = match way.is_outside {
-        true => Some(broker.routes.external_addresses().await),
-        false => None,
+    let outside = if way.is_outside {
+        Some(broker.routes.external_addresses().await)
+    } else {
+        None
     };
     let reached = |address: &str| {
         let inside = grpc_address(address, way.distance)?;
@@ -66,12 +67,13 @@ pub(super) async fn queues(
         reached,
         &messages::accepted_message_types(attribute),
     );
-    match queues.is_empty() && way.is_outside {
-        false => Ok(queues),
-        true => Err(Status::new(
+    if queues.is_empty() && way.is_outside {
+        Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),
-        )),
+        ))
+    } else {
+        Ok(queues)
     }
 }
 
@@ -181,8 +183,10 @@ mod tests {
     #[test]
     fn clients_find_the_masters_and_their_queues() {
         let addresses = |entries: &[(i64, &str)]| {
-            let owned = entries.iter().map(|(id, text)| (*id, (*text).to_owned()));
-            owned.collect::<BTreeMap<_, _>>()
+            entries
+                .iter()
+                .map(|(id, text)| (*id, (*text).to_owned()))
+                .collect::<BTreeMap<_, _>>()
         };
         let broker = |name: &str, entries: &[(i64, &str)]| BrokerData {
             broker_addrs: addresses(entries),

@@ -52,8 +52,9 @@ impl TelemetryInbox {
     fn asked(&self, request: &RemotingCommand) -> Option<RemotingCommand> {
         if request.code != request_code::CHECK_TRANSACTION_STATE {
             let remark = "clients that speak gRPC do not report this";
-            let answer = RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, remark);
-            return Some(answer.reply_to(request));
+            let response =
+                RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, remark);
+            return Some(response.reply_to(request));
         }
         if let Some(question) = messages::transaction_check_command(request)
             && let Some(commands) = &mut *self.0.lock()
@@ -155,7 +156,7 @@ impl GrpcSession {
         }
     }
 
-    /// Sends a request to the broker. An answer with an error code is an error.
+    /// Sends a request to the broker. A response with an error code is an error.
     pub(super) async fn invoke(
         &self,
         command: RemotingCommand,
@@ -168,14 +169,14 @@ impl GrpcSession {
         if !self.user.is_empty() {
             command = command.with_ext(ACCESS_KEY, &*self.user);
         }
-        let answer = async {
+        let response = async {
             let asked = self.connection.send_request(command)?;
             group_commit::finish().await;
             asked.response(patience).await
         };
-        match answer.await {
-            Ok(answer) if answer.is_success() => Ok(answer),
-            Ok(answer) => Err(messages::status(answer.code, answer.remark.as_deref())),
+        match response.await {
+            Ok(response) if response.is_success() => Ok(response),
+            Ok(response) => Err(messages::status(response.code, response.remark.as_deref())),
             Err(InvokeError::Timeout(..)) => Err(Status::new(
                 code::INTERNAL_SERVER_ERROR,
                 "the broker did not answer in time",
@@ -239,9 +240,10 @@ impl GrpcSession {
         let profile = self.profile.lock();
         let consumer = || ConsumerData {
             consume_from_where: ConsumeFromWhere::ConsumeFromLastOffset,
-            consume_type: match profile.is_push {
-                true => ConsumeType::ConsumePassively,
-                false => ConsumeType::ConsumeActively,
+            consume_type: if profile.is_push {
+                ConsumeType::ConsumePassively
+            } else {
+                ConsumeType::ConsumeActively
             },
             group_name: profile.group.clone(),
             message_model: MessageModel::Clustering,
@@ -254,9 +256,10 @@ impl GrpcSession {
         };
         HeartbeatData {
             client_id: self.client_id.clone(),
-            consumer_data_set: match profile.group.is_empty() {
-                true => Vec::new(),
-                false => vec![consumer()],
+            consumer_data_set: if profile.group.is_empty() {
+                Vec::new()
+            } else {
+                vec![consumer()]
             },
             producer_data_set: profile.publishes.iter().map(producer).collect(),
             ..HeartbeatData::default()
@@ -313,8 +316,9 @@ impl GrpcSession {
 
 fn subscription((topic, (kind, expression)): (&String, &(String, String))) -> SubscriptionData {
     let is_tags = kind == "TAG" && expression != "*";
-    let tags = expression.split("||").map(str::trim);
-    let tags: BTreeSet<String> = tags
+    let tags: BTreeSet<String> = expression
+        .split("||")
+        .map(str::trim)
         .filter(|tag| is_tags && !tag.is_empty())
         .map(str::to_owned)
         .collect();

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks whether a slave has connected.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
-/// Limit for the question to a name server for the members of the group.
+/// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all messages that it
@@ -48,7 +48,7 @@ fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
         || marker_path(config).exists()
 }
 
-/// A file in the store's folder that exists from the first suspicion of lost messages until the master serves. If the
+/// A file in the store's directory that exists from the first suspicion of lost messages until the master serves. If the
 /// broker is stopped in between, its log looks complete at the next start.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
@@ -72,7 +72,7 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
         file.write_all(if lost_all { VOLUME_LOST } else { b"" })?;
         file.sync_all()?;
         path.parent()
-            .map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
     if let Err(error) = noted() {
         tracing::warn!(path = %path.display(), %error, "a restart will not know that the end of the log may be missing");
@@ -96,7 +96,7 @@ struct SlavePollResult {
     native: Vec<String>,
     /// Main addresses of the stock slaves.
     stock: Vec<String>,
-    /// Our own slave with the longest log: its main address and its answer.
+    /// Our own slave with the longest log: its main address and its response.
     furthest: Option<(String, HaPeerInfo)>,
 }
 
@@ -130,11 +130,10 @@ pub(super) async fn run(node: &HaContext) {
     let volume_lost = is_volume_lost(config, &broker.store);
     // Whether the tables of a slave were copied back.
     let mut tables = false;
-    let patience = match role.sync && lost {
-        true => {
-            Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
-        }
-        false => SHORT_TIMEOUT,
+    let patience = if role.sync && lost {
+        Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
+    } else {
+        SHORT_TIMEOUT
     };
     let mut begun = Instant::now();
     let mut said = false;
@@ -261,15 +260,15 @@ async fn poll_slaves(node: &HaContext) -> SlavePollResult {
         let address = for_brokers.unwrap_or(address);
         let client = node.client.clone();
         asked.spawn(async move {
-            let answer = peer::fetch_peer_info(&client, &address).await;
-            (address, answer)
+            let response = peer::fetch_peer_info(&client, &address).await;
+            (address, response)
         });
     }
     while let Some(answered) = asked.join_next().await {
-        let Ok((address, answer)) = answered else {
+        let Ok((address, response)) = answered else {
             continue;
         };
-        match answer {
+        match response {
             // A stock slave cannot return messages. It is enough that it answers.
             Ok(None) => {
                 round.answered += 1;

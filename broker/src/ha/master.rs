@@ -116,7 +116,7 @@ pub(super) async fn tick_loop(node: &HaContext) {
     }
 }
 
-/// Releases the answers that a change can affect: a slave reported its position, connected or disconnected.
+/// Releases the responses that a change can affect: a slave reported its position, connected or disconnected.
 fn release_acks(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
     let rule = InSyncPolicy::new(&broker.node.config());

@@ -144,7 +144,7 @@ pub fn ready(broker: &BrokerState) -> Result<(), String> {
     broker.node.catch_up_reason().map_or(Ok(()), Err)
 }
 
-/// The answer to GET_BROKER_HA_STATUS (907).
+/// The response to GET_BROKER_HA_STATUS (907).
 pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     let long = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let end = broker.store.confirm_offset();

@@ -35,7 +35,7 @@ const MASTER_HA_ADDRESS: &str = "masterHaAddress";
 const MASTER_FLUSH_OFFSET: &str = "masterFlushOffset";
 const MASTER_ADDRESS: &str = "masterAddress";
 
-/// A broker's answer to HA_PEER_INFO.
+/// A broker's response to HA_PEER_INFO.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct HaPeerInfo {
@@ -155,7 +155,7 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let _ = client.invoke(slave, request, TIMEOUT).await;
 }
 
-/// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its answer its progress
+/// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its response its progress
 /// does not change any more.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
@@ -165,12 +165,13 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
         .with_ext(MASTER_ADDRESS, broker.node.address());
     let problem = match client.invoke(slave, request, END_ACTING_TIMEOUT).await {
         // An older version of our broker does not know this request, and does not act either.
-        Ok(answer)
-            if answer.is_success() || answer.code == response_code::REQUEST_CODE_NOT_SUPPORTED =>
+        Ok(response)
+            if response.is_success()
+                || response.code == response_code::REQUEST_CODE_NOT_SUPPORTED =>
         {
             return;
         }
-        Ok(answer) => answer.remark.unwrap_or_default(),
+        Ok(response) => response.remark.unwrap_or_default(),
         Err(error) => error.to_string(),
     };
     tracing::warn!(
@@ -290,14 +291,14 @@ async fn ask(
     address: &str,
     request: RemotingCommand,
 ) -> Result<Option<HaPeerInfo>, String> {
-    let answer = client
+    let response = client
         .invoke(address, request, TIMEOUT)
         .await
         .map_err(|e| e.to_string())?;
-    if answer.code != response_code::SUCCESS {
+    if response.code != response_code::SUCCESS {
         return Ok(None);
     }
-    let info: HaPeerInfo = serde_json::from_slice(&answer.body)
+    let info: HaPeerInfo = serde_json::from_slice(&response.body)
         .map_err(|e| format!("cannot read the answer of {address} to HA_PEER_INFO: {e}"))?;
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
@@ -345,13 +346,13 @@ pub(super) async fn fetch_checksums(
 ) -> Result<Vec<Option<u32>>, String> {
     let count = ranges.len();
     let request = RemotingCommand::request(HA_CHECKSUMS).json_body(&ChecksumRequest { ranges });
-    let answer = client
+    let response = client
         .invoke(address, request, TIMEOUT)
         .await
         .map_err(|e| e.to_string())?;
-    let answer: ChecksumResponse = match answer.code {
+    let response: ChecksumResponse = match response.code {
         response_code::SUCCESS => {
-            serde_json::from_slice(&answer.body).map_err(|e| e.to_string())?
+            serde_json::from_slice(&response.body).map_err(|e| e.to_string())?
         }
         code => {
             return Err(format!(
@@ -359,34 +360,34 @@ pub(super) async fn fetch_checksums(
             ));
         }
     };
-    if answer.checksums.len() != count {
+    if response.checksums.len() != count {
         return Err(format!(
             "{address} answered for {} of {count} ranges",
-            answer.checksums.len()
+            response.checksums.len()
         ));
     }
-    Ok(answer.checksums)
+    Ok(response.checksums)
 }
 
 /// Asks a stock master one of upstream's requests. If it is too busy to answer, the slave tries again later, because it
-/// cannot continue without the answer.
+/// cannot continue without the response.
 async fn invoke_upstream(
     client: &RemotingClient,
     address: &str,
     code: i32,
 ) -> Result<RemotingCommand, String> {
     let request = RemotingCommand::request(code);
-    let answer = client
+    let response = client
         .invoke(address, request, TIMEOUT)
         .await
         .map_err(|e| e.to_string())?;
-    if answer.code == response_code::SUCCESS {
-        return Ok(answer);
+    if response.code == response_code::SUCCESS {
+        return Ok(response);
     }
     Err(format!(
         "{address} answered {} to request {code}: {}",
-        answer.code,
-        answer.remark.unwrap_or_default()
+        response.code,
+        response.remark.unwrap_or_default()
     ))
 }
 
@@ -405,8 +406,8 @@ async fn fetch_upstream_config(
     address: &str,
     key: &str,
 ) -> Result<Option<String>, String> {
-    let answer = invoke_upstream(client, address, request_code::GET_BROKER_CONFIG).await?;
-    let text = String::from_utf8_lossy(&answer.body);
+    let response = invoke_upstream(client, address, request_code::GET_BROKER_CONFIG).await?;
+    let text = String::from_utf8_lossy(&response.body);
     let mut values = text
         .lines()
         .filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
@@ -418,9 +419,9 @@ pub(super) async fn fetch_upstream_range(
     client: &RemotingClient,
     address: &str,
 ) -> Result<Option<(u64, u64)>, String> {
-    let answer = invoke_upstream(client, address, request_code::GET_BROKER_RUNTIME_INFO).await?;
+    let response = invoke_upstream(client, address, request_code::GET_BROKER_RUNTIME_INFO).await?;
     let table: protocol::body::KVTable =
-        protocol::json::from_slice(&answer.body).map_err(|e| e.to_string())?;
+        protocol::json::from_slice(&response.body).map_err(|e| e.to_string())?;
     let figure = |key: &str| table.table.get(key)?.parse::<i64>().ok();
     // An empty log begins at -1.
     let end = |key| figure(key).map(|at| at.max(0).unsigned_abs());

@@ -48,9 +48,10 @@ impl MasterEndpoints {
             return None;
         }
         let configured = &node.broker.node.settings.raw.ha_master_address;
-        let replication = match configured.is_empty() {
-            true => role.master.ha_address.clone(),
-            false => Some(configured.clone()),
+        let replication = if configured.is_empty() {
+            role.master.ha_address.clone()
+        } else {
+            Some(configured.clone())
         };
         let main = role.master.address.clone();
         (main.is_some() || replication.is_some()).then_some(Self { main, replication })
@@ -328,7 +329,7 @@ async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(),
     if info.is_empty() {
         node.broker.link.update(|link| link.refused = Some(true));
         return Err(format!(
-            "the log of {address} is empty, but this slave has {} bytes. It keeps them; empty this slave's folder if the master's log is the right one",
+            "the log of {address} is empty, but this slave has {} bytes. It keeps them; empty this slave's directory if the master's log is the right one",
             end - min
         ));
     }
@@ -348,7 +349,7 @@ async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(),
         LogComparison::Nothing if info.min < end && store.confirm_offset() > min => {
             node.broker.link.update(|link| link.refused = Some(true));
             return Err(format!(
-                "the log here ({min} to {end}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its folder if the master's log is the right one",
+                "the log here ({min} to {end}) and that of {address} ({} to {}) have nothing in common, and the master's log does not begin behind the end of this one. This slave keeps its log; empty its directory if the master's log is the right one",
                 info.min, info.written
             ));
         }
@@ -402,17 +403,18 @@ async fn watch_end(node: &HaContext, main: Option<&str>, native: bool) {
         return std::future::pending().await;
     };
     loop {
-        let end = match native {
-            true => peer::fetch_peer_info(&node.client, main)
+        let end = if native {
+            peer::fetch_peer_info(&node.client, main)
                 .await
                 .ok()
                 .flatten()
-                .map(|info| info.written),
-            false => peer::fetch_upstream_range(&node.client, main)
+                .map(|info| info.written)
+        } else {
+            peer::fetch_upstream_range(&node.client, main)
                 .await
                 .ok()
                 .flatten()
-                .map(|(_, end)| end),
+                .map(|(_, end)| end)
         };
         if let Some(end) = end {
             node.broker.link.observe_master_end(end);
@@ -435,9 +437,12 @@ pub(super) async fn copy(
     let silence = milliseconds(config.ha_housekeeping_interval);
     let after_flush = broker.node.settings.raw.ha_slave_ack_after_flush;
     // The position that this slave may acknowledge.
-    let has = || match after_flush {
-        true => store.flushed().min(store.written()),
-        false => store.written(),
+    let has = || {
+        if after_flush {
+            store.flushed().min(store.written())
+        } else {
+            store.written()
+        }
     };
     stream
         .write_all(&start.report())
@@ -561,7 +566,7 @@ impl<'a> HaStreamAppender<'a> {
                         && !may_begin_record(bytes, position)
                     {
                         return Err(format!(
-                            "the master's log has no record at {position}, where this slave's log ends: the two logs differ. Empty this slave's folder to copy the master's log again"
+                            "the master's log has no record at {position}, where this slave's log ends: the two logs differ. Empty this slave's directory to copy the master's log again"
                         ));
                     }
                     self.append(position, bytes).await?;

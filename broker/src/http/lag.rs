@@ -56,9 +56,10 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
     let mut all = Vec::with_capacity(pairs.len());
     for (group, topic) in pairs {
         let is_popped = broker.leases.find(&group, &topic).is_some();
-        let sources: &[PopSource] = match is_popped {
-            true => &[PopSource::Topic, PopSource::Retry, PopSource::RetryV2],
-            false => &[PopSource::Topic],
+        let sources: &[PopSource] = if is_popped {
+            &[PopSource::Topic, PopSource::Retry, PopSource::RetryV2]
+        } else {
+            &[PopSource::Topic]
         };
         let found = sources.iter().filter_map(|source| {
             let (mut backlog, first) = measure(broker, &group, &topic, *source)?;
@@ -68,9 +69,10 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
                 in_time.then(|| first.age_ms(broker, &stored))
             };
             backlog.lag_ms = age(first.unacknowledged);
-            backlog.queueing_ms = match first.unread == first.unacknowledged {
-                true => backlog.lag_ms,
-                false => age(first.unread),
+            backlog.queueing_ms = if first.unread == first.unacknowledged {
+                backlog.lag_ms
+            } else {
+                age(first.unread)
             };
             Some(backlog)
         });
@@ -98,10 +100,9 @@ impl OldestMessage {
 
     /// 0 without a message.
     fn age_ms(self, broker: &BrokerState, topic: &str) -> i64 {
-        let stored = self
-            .0
-            .and_then(|(_, queue_id, offset)| broker.store.store_time_at(topic, queue_id, offset));
-        stored.map_or(0, |at| (broker.node.clock.now_ms() - at).max(0))
+        self.0
+            .and_then(|(_, queue_id, offset)| broker.store.store_time_at(topic, queue_id, offset))
+            .map_or(0, |at| (broker.node.clock.now_ms() - at).max(0))
     }
 }
 

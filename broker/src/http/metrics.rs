@@ -12,7 +12,7 @@ use crate::ha;
 use crate::processor::Authorizer;
 use crate::topic::TRANS_HALF_TOPIC;
 
-/// The answer of `/metrics`. May read from disk.
+/// The response of `/metrics`. May read from disk.
 pub(super) fn text(context: &AdminContext) -> String {
     let broker = &context.state;
     let settings = &broker.node.settings;

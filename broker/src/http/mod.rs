@@ -1,4 +1,4 @@
-//! The answers of `/livez`, `/readyz`, `/startupz` and `/metrics`. [`remoting::http`] is the server; it has a thread of
+//! The responses of `/livez`, `/readyz`, `/startupz` and `/metrics`. [`remoting::http`] is the server; it has a thread of
 //! its own.
 
 mod lag;

@@ -36,7 +36,7 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     );
 }
 
-/// Keeps the answer small on a broker with very many topics or groups.
+/// Keeps the response small on a broker with very many topics or groups.
 struct CardinalityLimit {
     most: usize,
     left_out: Vec<(MetricLabels, usize)>,
@@ -187,8 +187,10 @@ fn connections(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Cardina
             ("consume_mode", mode.to_owned()),
             ("is_system", is_system_group(group).to_string()),
         ];
-        let members = members.members().into_iter();
-        members.map(move |info| of_group.iter().cloned().chain(client(&info)).collect())
+        members
+            .members()
+            .into_iter()
+            .map(move |info| of_group.iter().cloned().chain(client(&info)).collect())
     });
     page.gauges(
         "rocketmq_consumer_connections",
@@ -259,7 +261,7 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Cardinali
 }
 
 fn storage(page: &mut MetricsPage, broker: &BrokerState) {
-    let figures = broker.store.stats();
+    let stats = broker.store.stats();
     let labels = || {
         vec![
             ("storage_type", "local".to_owned()),
@@ -271,17 +273,17 @@ fn storage(page: &mut MetricsPage, broker: &BrokerState) {
         (
             "rocketmq_storage_size_bytes",
             "used bytes of the disk with the log, whoever uses them",
-            bytes(figures.disk_total_bytes - figures.disk_free_bytes.min(figures.disk_total_bytes)),
+            bytes(stats.disk_total_bytes - stats.disk_free_bytes.min(stats.disk_total_bytes)),
         ),
         (
             "rocketmq_storage_flush_behind_bytes",
             "bytes written but not on disk yet",
-            bytes(figures.unflushed_bytes),
+            bytes(stats.unflushed_bytes),
         ),
         (
             "rocketmq_storage_dispatch_behind_bytes",
             "bytes written but not in their queues yet",
-            bytes(figures.dispatch_behind_bytes),
+            bytes(stats.dispatch_behind_bytes),
         ),
     ] {
         page.gauges(name, help, vec![(labels(), value)]);
@@ -313,8 +315,10 @@ fn delayed(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Cardinality
     let waiting = broker
         .timers
         .waiting(table.iter().map(|topic| topic.name()));
-    let waiting = waiting.unwrap_or_default().into_iter();
-    let waiting = waiting.map(|(topic, count)| (vec![("topic", topic.to_owned())], count));
+    let waiting = waiting
+        .unwrap_or_default()
+        .into_iter()
+        .map(|(topic, count)| (vec![("topic", topic.to_owned())], count));
     page.gauges(
         "rocketmq_timing_messages",
         "messages that wait for a time of their own",

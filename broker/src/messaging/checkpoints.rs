@@ -150,8 +150,10 @@ impl OpenPopCheckpoints {
                     .acknowledged
                     .remove(&checkpoint.key)
                     .unwrap_or_default();
-                let messages = checkpoint.messages().filter(|at| !done.contains(at));
-                let messages = messages.collect();
+                let messages = checkpoint
+                    .messages()
+                    .filter(|at| !done.contains(at))
+                    .collect();
                 (checkpoint.key, messages)
             })
             .collect()
@@ -222,9 +224,10 @@ fn finish_queue(
             }
         }
         next += i64::try_from(units.len()).unwrap_or(i64::MAX);
-        let time = match next < max {
-            true => open.newest - SLACK,
-            false => until.max(open.newest - SLACK),
+        let time = if next < max {
+            open.newest - SLACK
+        } else {
+            until.max(open.newest - SLACK)
         };
         copy_back(broker, &open.take_ended(time), worker)?;
         let first = open.checkpoints.keys().next();

@@ -204,12 +204,11 @@ impl CompactionService {
         if !is_roomy && self.gain.lock().pauses(node.clock.monotonic()) {
             return Err(CompactionError::Full);
         }
-        let mut below = match is_roomy {
-            true => {
-                let quarter = begin + log / 4;
-                wanted.max(quarter - quarter % store.segment_size())
-            }
-            false => wanted,
+        let mut below = if is_roomy {
+            let quarter = begin + log / 4;
+            wanted.max(quarter - quarter % store.segment_size())
+        } else {
+            wanted
         };
         let table = metadata.topics.snapshot();
         for topic in table.iter().filter(|topic| topic.is_compacted) {
@@ -225,9 +224,10 @@ impl CompactionService {
             self.gain.lock().note(deletable, copied, log, now);
         }
         // The newer records must be on disk before the older ones go.
-        match store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
-            true => Ok(ReleasedLogRange { below, cuts }),
-            false => Err(CompactionError::NotSynced),
+        if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
+            Ok(ReleasedLogRange { below, cuts })
+        } else {
+            Err(CompactionError::NotSynced)
         }
     }
 
@@ -273,9 +273,10 @@ impl CompactionService {
     }
 
     fn failure(&self, error: store::StoreError) -> CompactionError {
-        match self.is_stopped() {
-            true => CompactionError::Stopped,
-            false => error.into(),
+        if self.is_stopped() {
+            CompactionError::Stopped
+        } else {
+            error.into()
         }
     }
 
@@ -284,9 +285,10 @@ impl CompactionService {
         if !self.is_stopped() {
             self.changed.wait_for(&mut signal, POLL_INTERVAL);
         }
-        match self.is_stopped() {
-            true => Err(CompactionError::Stopped),
-            false => Ok(()),
+        if self.is_stopped() {
+            Err(CompactionError::Stopped)
+        } else {
+            Ok(())
         }
     }
 
@@ -406,8 +408,11 @@ fn copy_of<'a>(
     properties: &'a [u8],
 ) -> PutMessage<'a> {
     let text = |name| {
-        let value = record.property(name).map(std::str::from_utf8);
-        value.and_then(Result::ok).unwrap_or_default()
+        record
+            .property(name)
+            .map(std::str::from_utf8)
+            .and_then(Result::ok)
+            .unwrap_or_default()
     };
     PutMessage {
         queue,

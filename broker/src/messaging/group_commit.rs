@@ -4,7 +4,7 @@
 //! message separately would cost a `pwrite`, a dispatch and several locks for each. Instead a worker thread collects
 //! the messages of all connections that it serves. This is its *turn*. The turn ends when the thread has nothing else
 //! to do, or at the limits below; tokio calls a hook right before it parks a worker ([`install`]). Then one call writes
-//! all messages, and this thread sends their answers. A single message is written at once, because its thread is about
+//! all messages, and this thread sends their responses. A single message is written at once, because its thread is about
 //! to sleep anyway.
 //!
 //! Threads without the hook (tests, other runtimes) have no turns; there each read is written directly.
@@ -26,7 +26,7 @@ const MAX_READS: usize = 64;
 /// Limit of message bytes in one turn, so that they are still in the CPU cache when they are written.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Sends the answers right after a write. Answers whose position is not reached yet have to wait.
+/// Sends the responses right after a write. Answers whose position is not reached yet have to wait.
 pub struct AckWriter<'a> {
     broker: &'a BrokerState,
     marks: Watermarks,
@@ -36,7 +36,7 @@ pub struct AckWriter<'a> {
 }
 
 impl<'a> AckWriter<'a> {
-    /// Reads the watermarks once for all answers.
+    /// Reads the watermarks once for all responses.
     pub fn new(broker: &'a BrokerState) -> Self {
         Self {
             broker,
@@ -47,17 +47,17 @@ impl<'a> AckWriter<'a> {
         }
     }
 
-    /// Appends to `out` the answers for this connection that can be sent now.
+    /// Appends to `out` the responses for this connection that can be sent now.
     pub fn write_acks(
         &mut self,
         connection: &Arc<Connection>,
-        answers: impl Iterator<Item = PendingAck>,
+        responses: impl Iterator<Item = PendingAck>,
         out: &mut BytesMut,
         ids: &mut String,
     ) {
         let broker = self.broker;
         let writer = broker.acks.writer();
-        for PendingAck { level, answer } in answers {
+        for PendingAck { level, answer } in responses {
             let ready = if level.reached(&self.marks, self.replicated) >= answer.end {
                 Some(broker.acks.check_epoch(answer))
             } else {
@@ -75,7 +75,7 @@ impl<'a> AckWriter<'a> {
         }
     }
 
-    /// If the store failed after the watermarks were read, nobody would send the answers that were just queued. So they
+    /// If the store failed after the watermarks were read, nobody would send the responses that were just queued. So they
     /// are answered with the error here.
     pub fn end(self) {
         if self.queued
@@ -96,7 +96,7 @@ thread_local! {
 struct WriteBatch {
     /// The broker whose log must be written; `None` while nothing was appended.
     broker: Option<Arc<BrokerState>>,
-    /// The connections of the answers, each with the number of its answers.
+    /// The connections of the responses, each with the number of its responses.
     connections: Vec<(Arc<Connection>, usize)>,
     answers: Vec<PendingAck>,
     reads: usize,
@@ -153,7 +153,7 @@ pub fn enqueue(
     true
 }
 
-/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that waits for an answer itself: if
+/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that waits for a response itself: if
 /// the thread went to sleep, it would have to wake another one for this task.
 pub async fn finish() {
     if TURN.with_borrow(|turn| turn.broker.is_some()) {
@@ -162,7 +162,7 @@ pub async fn finish() {
     }
 }
 
-/// Ends this thread's turn: writes its messages and sends the answers.
+/// Ends this thread's turn: writes its messages and sends the responses.
 pub fn end() {
     let Some(mut turn) = TURN
         .try_with(|turn| {

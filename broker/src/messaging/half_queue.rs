@@ -26,7 +26,7 @@ use crate::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_T
 pub(crate) struct EndedTransaction {
     /// Its end in the log.
     pub(crate) end: u64,
-    /// What the answer waits for.
+    /// What the response waits for.
     pub(crate) level: AckLevel,
 }
 
@@ -44,7 +44,7 @@ impl MessageAppender<'_> {
             FinishHalfOutcome::NoSuchMessage => {
                 return Err(RequestError::system_error("no such half message"));
             }
-            // The first decision may not be on disk yet, so this answer also waits for the log.
+            // The first decision may not be on disk yet, so this response also waits for the log.
             FinishHalfOutcome::Already => {
                 return Ok(self.ended(false, self.broker.store.appended()));
             }
@@ -103,7 +103,7 @@ impl MessageAppender<'_> {
         Ok(self.ended(seen.no_wait, appended.end))
     }
 
-    /// The answer waits until the decision is as durable as a normal message. Its code never reports a missing slave:
+    /// The response waits until the decision is as durable as a normal message. Its code never reports a missing slave:
     /// for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not the master.
     fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
         let (level, _) = self.level(no_wait, end);
@@ -135,9 +135,10 @@ pub(super) fn move_half_messages(
 ) -> Result<AppendResult, PutError> {
     let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-    let max_time_topic = match moves.iter().any(|(_, to)| *to == HalfMessageMove::GiveUp) {
-        true => Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?),
-        false => None,
+    let max_time_topic = if moves.iter().any(|(_, to)| *to == HalfMessageMove::GiveUp) {
+        Some(own_topic(broker, TRANS_CHECK_MAX_TIME_TOPIC)?)
+    } else {
+        None
     };
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
@@ -195,20 +196,21 @@ pub(crate) fn resume(
     }
     let end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
     // Finish the old half message first. Otherwise the producer could commit both it and the new copy.
-    let undo = match is_in_half_queue
+    let undo = if is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
             .is_some()
     {
-        true => match broker.half_messages.finish(half.offset, end) {
+        match broker.half_messages.finish(half.offset, end) {
             FinishHalfOutcome::NoSuchMessage => return Err(refuse("it is no half message")),
             FinishHalfOutcome::Now(undo) => Some(undo),
             FinishHalfOutcome::Already => return Err(refuse("its transaction has ended")),
             FinishHalfOutcome::NotKnown => {
                 return Err(refuse("the half messages are being read from the log"));
             }
-        },
-        false => None,
+        }
+    } else {
+        None
     };
     let put = || {
         let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
@@ -240,7 +242,7 @@ impl OpMessages {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.own.to_string());
         if half.offset.origin != half.offset.own {
-            // Also finish the original message, so that a late answer for it is recognized after a restart.
+            // Also finish the original message, so that a late response for it is recognized after a restart.
             bodies.push(half.offset.origin.to_string());
         }
         Self {
@@ -249,7 +251,7 @@ impl OpMessages {
         }
     }
 
-    /// Op message for a half message that was copied. It names only the last copy, so that a late answer for the
+    /// Op message for a half message that was copied. It names only the last copy, so that a late response for the
     /// original still counts.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);

@@ -98,9 +98,10 @@ pub(crate) fn put_message(
     let era = broker.acks.epoch();
     let appended = append_inner(broker, std::slice::from_ref(message))?;
     broker.store.drive();
-    match broker.wait_written(appended.end, era) {
-        true => Ok(appended),
-        false => Err(PutError::Busy("the log was not written in time")),
+    if broker.wait_written(appended.end, era) {
+        Ok(appended)
+    } else {
+        Err(PutError::Busy("the log was not written in time"))
     }
 }
 
@@ -164,13 +165,12 @@ fn place<'a>(
         let tags = TagsCode::Hash(tags_code(&message.properties[seen.tags]));
         // The broker's own copies of a half message do not wait: the message will, after its commit.
         let may_wait = broker.timers.settings().enabled && message.topic.may_be_sent_to;
-        let slot = match seen.timer && may_wait {
-            true => {
-                let rules = TimerRules::new(broker, &broker.node.config());
-                out_ms(&properties, broker.node.clock.now_ms(), &rules)
-                    .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
-            }
-            false => None,
+        let slot = if seen.timer && may_wait {
+            let rules = TimerRules::new(broker, &broker.node.config());
+            out_ms(&properties, broker.node.clock.now_ms(), &rules)
+                .map_err(|_| PutError::Busy("its delivery time is past, or too far away"))?
+        } else {
+            None
         };
         match slot {
             Some(slot) => {

@@ -104,8 +104,9 @@ fn is(
         return false;
     };
     let book = consumption.lock();
-    let leases = book.as_ref().and_then(|book| book.queues.get(&claim.queue));
-    leases.is_some_and(so)
+    book.as_ref()
+        .and_then(|book| book.queues.get(&claim.queue))
+        .is_some_and(so)
 }
 
 /// Puts what is left of a batch on lease for this time from now on. Its handles stay valid. Returns false if nothing is left.
@@ -214,7 +215,7 @@ pub(crate) fn store(
     append_leases(broker, &topic, &writer.take()).map(Some)
 }
 
-/// The answer if leases cannot be stored.
+/// The response if leases cannot be stored.
 pub(crate) fn refusal(error: &PutError) -> RequestError {
     let code = match error {
         PutError::Busy(_) => response_code::SYSTEM_BUSY,

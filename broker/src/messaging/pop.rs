@@ -69,7 +69,7 @@ pub(crate) struct PopResult {
     pub(crate) parts: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
-    /// End of the leases in the log. The answer waits until the log is written up to here.
+    /// End of the leases in the log. The response waits until the log is written up to here.
     pub(crate) end: u64,
     /// The value of `AckTable::epoch` before the leases were appended.
     pub(crate) era: u64,
@@ -168,9 +168,10 @@ async fn on_disk(broker: &Arc<BrokerState>, job: &Arc<PopJob>, queue: PopQueueId
             release_undelivered(&state, &popping, &popped);
         }
     });
-    match taken {
-        true => result.await.unwrap_or(PopAttempt::Nothing),
-        false => PopAttempt::Refused(busy()),
+    if taken {
+        result.await.unwrap_or(PopAttempt::Nothing)
+    } else {
+        PopAttempt::Refused(busy())
     }
 }
 
@@ -222,9 +223,10 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
             if hand.is_full() {
                 break 'sources;
             }
-            let id = match highest_first && source == PopSource::Topic {
-                true => queues - 1 - at,
-                false => (first + at) % queues,
+            let id = if highest_first && source == PopSource::Topic {
+                queues - 1 - at
+            } else {
+                (first + at) % queues
             };
             let queue_id = PopQueueId { source, id };
             if book.being_read.contains(&queue_id) {
@@ -438,10 +440,11 @@ fn first_offset(broker: &BrokerState, job: &PopJob, id: PopQueueId, queue: &Cons
         return min.min(max);
     }
     // If the queue is young, the consumer was probably started before its first message.
-    match min <= 0 && broker.is_in_memory(queue.topic(), id.id, 0) == Some(true) {
-        true => 0,
+    if min <= 0 && broker.is_in_memory(queue.topic(), id.id, 0) == Some(true) {
+        0
+    } else {
         // The last message may have arrived after the consumer's start.
-        false => max - 1,
+        max - 1
     }
 }
 
@@ -714,9 +717,10 @@ impl<'a> PopCollector<'a> {
             }
         }
         if self.parts.is_empty() {
-            return match self.has_more {
-                true => PopAttempt::More,
-                false => PopAttempt::Nothing,
+            return if self.has_more {
+                PopAttempt::More
+            } else {
+                PopAttempt::Nothing
             };
         }
         let offsets = &broker.metadata.offsets;
@@ -779,33 +783,35 @@ fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
     let book = known.as_ref().and_then(|consumption| consumption.lock());
     let now = broker.node.clock.now_ms();
-    let mut sources = sources(broker, job, 1, true).into_iter();
-    sources.any(|(source, topic)| {
-        let only = job.queue_id.filter(|_| source == PopSource::Topic);
-        let mut queues = only.map_or(0..topic.config.read_queue_nums, |id| id..id + 1);
-        queues.any(|id| {
-            let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
-                return false;
-            };
-            let leases = book
-                .as_ref()
-                .and_then(|b| b.queues.get(&PopQueueId { source, id }));
-            let next = match (leases, &job.attempt) {
-                (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
-                    OrderedPopDecision::Next(next) => next,
-                    OrderedPopDecision::Again(_) => return true,
-                    OrderedPopDecision::Taken => return false,
-                },
-                (Some(leases), None) => leases.next(),
-                (None, _) => {
-                    let offsets = &broker.metadata.offsets;
-                    let committed = offsets.query(&job.group, topic.name(), id);
-                    committed.unwrap_or_else(|| queue.min_offset())
-                }
-            };
-            next < queue.max_offset()
+    sources(broker, job, 1, true)
+        .into_iter()
+        .any(|(source, topic)| {
+            job.queue_id
+                .filter(|_| source == PopSource::Topic)
+                .map_or(0..topic.config.read_queue_nums, |id| id..id + 1)
+                .any(|id| {
+                    let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
+                        return false;
+                    };
+                    let leases = book
+                        .as_ref()
+                        .and_then(|b| b.queues.get(&PopQueueId { source, id }));
+                    let next = match (leases, &job.attempt) {
+                        (Some(leases), Some(attempt)) => match leases.next_ordered(attempt, now) {
+                            OrderedPopDecision::Next(next) => next,
+                            OrderedPopDecision::Again(_) => return true,
+                            OrderedPopDecision::Taken => return false,
+                        },
+                        (Some(leases), None) => leases.next(),
+                        (None, _) => {
+                            let offsets = &broker.metadata.offsets;
+                            let committed = offsets.query(&job.group, topic.name(), id);
+                            committed.unwrap_or_else(|| queue.min_offset())
+                        }
+                    };
+                    next < queue.max_offset()
+                })
         })
-    })
 }
 
 /// Waits until the group would find a message. Returns whether it would, and whether too many consumers are waiting.

@@ -33,7 +33,7 @@ enum PullAttempt {
 }
 
 thread_local! {
-    /// The header of the last answer that this thread wrote.
+    /// The header of the last response that this thread wrote.
     static HEADER: RefCell<PullHeaderBuffer> = RefCell::default();
 }
 
@@ -44,7 +44,7 @@ struct PullHeaderBuffer {
     rest: usize,
 }
 
-/// Digits of the request number and of the next, lowest and highest offset in the header of an answer.
+/// Digits of the request number and of the next, lowest and highest offset in the header of a response.
 fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
     let width = |number: i64| {
         let sign = usize::from(number < 0);
@@ -54,7 +54,7 @@ fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
     width(opaque.into()) + offsets.map(width).iter().sum::<usize>()
 }
 
-/// An answer whose records are copied to their place before its header is known. The room in front of them is as long as a
+/// A response whose records are copied to their place before its header is known. The room in front of them is as long as a
 /// header like the last one would be, if the pull gets all messages that it asks for. That is nearly always right.
 struct PullResponseDraft<'o> {
     out: &'o mut BytesMut,
@@ -110,7 +110,7 @@ impl<'o> PullResponseDraft<'o> {
     }
 }
 
-/// Answers a pull now if possible. Otherwise the answer follows when messages arrive, when the waiting time ends, or
+/// Answers a pull now if possible. Otherwise the response follows when messages arrive, when the waiting time ends, or
 /// when the messages are read from disk.
 pub(crate) fn serve(
     broker: &Arc<BrokerState>,
@@ -350,7 +350,7 @@ fn code(result: &GetMessageResult, requested: i64) -> (i32, &'static str) {
     }
 }
 
-/// The fields of a pull's answer, without the messages.
+/// The fields of a pull's response, without the messages.
 #[derive(Debug, PartialEq, Eq)]
 struct PullResponseFields {
     code: i32,
@@ -380,9 +380,9 @@ fn verdict(broker: &BrokerState, job: &PullJob, result: &GetMessageResult) -> Pu
     }
 }
 
-/// Adapts an answer for a slave.
+/// Adapts a response for a slave.
 ///
-/// While the master is reachable, consumers that are not far behind should read from it, so the answer names the master
+/// While the master is reachable, consumers that are not far behind should read from it, so the response names the master
 /// as the next broker. If the slave has no messages for the consumer, the consumer retries there at once.
 ///
 /// Only the master knows whether an offset is outside the queue: a slave may be behind, and its copy may start later.

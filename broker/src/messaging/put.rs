@@ -63,7 +63,7 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
-    /// How durable the message must be before the answer is sent.
+    /// How durable the message must be before the response is sent.
     pub(crate) level: AckLevel,
     /// The response code of that answer: success, or SLAVE_NOT_AVAILABLE.
     pub(crate) code: i32,
@@ -223,10 +223,11 @@ impl<'a> MessageAppender<'a> {
         } else {
             seen.delay.min(self.broker.schedule.levels().max())
         };
-        let slot = match seen.timer && delay_level <= 0 {
+        let slot = if seen.timer && delay_level <= 0 {
             // A half message waits for its time after its commit, but a time that cannot be kept is refused at once.
-            true => self.timer_slot(properties)?.filter(|_| !half),
-            false => None,
+            self.timer_slot(properties)?.filter(|_| !half)
+        } else {
+            None
         };
 
         // Changes that few messages need. Properties are removed before others are added.
@@ -500,7 +501,7 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// How durable the message must be before its answer, and the response code of that answer.
+    /// How durable the message must be before its response, and the response code of that answer.
     pub(crate) fn level(&self, no_wait: bool, end: u64) -> (AckLevel, i32) {
         if self.broker.node.settings.dledger.is_some() {
             // In a dledger group, `Confirmed` means committed: stored as durably as the group promises.
@@ -620,12 +621,13 @@ impl<'a> MessageAppender<'a> {
     }
 
     fn allows_transactions(&self) -> Result<(), RequestError> {
-        match self.config.reject_transaction_message {
-            false => Ok(()),
-            true => Err(RequestError::new(
+        if self.config.reject_transaction_message {
+            Err(RequestError::new(
                 response_code::NO_PERMISSION,
                 "sending transaction message is forbidden",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -703,12 +705,13 @@ pub(super) fn busy() -> RequestError {
 /// In a compacted topic, a message without a key could not stay.
 #[cold]
 fn check_key(keys: &[u8]) -> Result<(), RequestError> {
-    match keys.trim_ascii().is_empty() {
-        false => Ok(()),
-        true => Err(RequestError::new(
+    if keys.trim_ascii().is_empty() {
+        Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
             "Required message key is missing",
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -162,8 +162,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicLeases) {
     for queue_id in 0..from.config.read_queue_nums {
         move_all(broker, group, &from, queue_id, None, |record| {
             let topic = record.property(property::RETRY_TOPIC);
-            let topic = topic.and_then(|topic| std::str::from_utf8(topic).ok());
-            let topic = topic.unwrap_or(&consumption.topic);
+            let topic = topic
+                .and_then(|topic| std::str::from_utf8(topic).ok())
+                .unwrap_or(&consumption.topic);
             let target = PopSource::Retry.topic(group, topic).into_owned();
             Some((target, topic.to_owned()))
         });
@@ -236,8 +237,9 @@ fn copy(
     broker.store.drive();
     broker.store.request_flush();
     let is_safe = broker.wait_written(end, era) && broker.store.wait_flushed(end, FLUSH_TIMEOUT);
-    match is_safe {
-        true => Ok(()),
-        false => Err(PutError::Busy("the log was not flushed in time")),
+    if is_safe {
+        Ok(())
+    } else {
+        Err(PutError::Busy("the log was not flushed in time"))
     }
 }

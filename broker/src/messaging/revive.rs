@@ -156,8 +156,11 @@ impl PopReviveService {
             store.min_offset(LEASE_TOPIC, 0),
             store.max_offset(LEASE_TOPIC, 0),
         );
-        let begin = offsets.query(GROUP, LEASE_TOPIC, 0).unwrap_or(min);
-        let begin = begin.min(max).max(min);
+        let begin = offsets
+            .query(GROUP, LEASE_TOPIC, 0)
+            .unwrap_or(min)
+            .min(max)
+            .max(min);
         let mut reading = LeaseTableLoader::default();
         // A record that is older than the first message of its queue is about messages that are
         // gone: they have expired, or the topic was deleted and perhaps created again.

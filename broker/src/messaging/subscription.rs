@@ -153,9 +153,10 @@ pub(crate) fn check(
         } else {
             config.short_polling_time_mills
         };
-        let longest = match has_skipped(broker, &header, &filter) {
-            true => MAX_SUSPEND_AFTER_SKIPPED,
-            false => MAX_SUSPEND,
+        let longest = if has_skipped(broker, &header, &filter) {
+            MAX_SUSPEND_AFTER_SKIPPED
+        } else {
+            MAX_SUSPEND
         };
         Duration::from_millis(u64::try_from(asked).unwrap_or(0)).min(longest)
     });
@@ -336,8 +337,9 @@ fn sql(
             "expressions are of type TAG or SQL92, not {kind}"
         )));
     }
-    let expression = broker.expressions.get(expression);
-    expression
+    broker
+        .expressions
+        .get(expression)
         .map(SubscriptionFilter::Sql)
         .map_err(|error| refused(&error))
 }

@@ -53,8 +53,8 @@ pub(crate) fn out_ms(
     let Some((name, value)) = found else {
         return Ok(None);
     };
-    let value = std::str::from_utf8(value).ok();
-    let value: i64 = value
+    let value: i64 = std::str::from_utf8(value)
+        .ok()
         .and_then(|v| v.parse().ok())
         .ok_or(IllegalDeliveryTime)?;
     let deliver_at = match name {
@@ -83,7 +83,7 @@ pub(super) fn set_target(properties: &mut Vec<u8>, topic: &str, queue_id: i32, o
     set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
 }
 
-/// The handle in the answer to a send, with which a producer can recall the message (upstream
+/// The handle in the response to a send, with which a producer can recall the message (upstream
 /// `RecallMessageHandle.HandleV1`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecallHandle {

@@ -47,7 +47,7 @@ const MAX_BEHIND: i64 = 200_000;
 const MAX_IMMUNE: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Pause for each question that was sent. A Java producer answers them one after the other, and drops questions if more
+/// Pause for each request that was sent. A Java producer answers them one after the other, and drops requests if more
 /// than 2,000 are waiting (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 /// If a producer has more unread bytes than this, another one of its group is asked, or the producer is asked in the
@@ -139,8 +139,12 @@ impl TransactionCheckService {
         let era = half_messages.invalidate();
         let committed = |topic| {
             let (min, max) = (store.min_offset(topic, 0), store.max_offset(topic, 0));
-            let offset = metadata.offsets.query(GROUP, topic, 0).unwrap_or(min);
-            offset.min(max).max(min)
+            metadata
+                .offsets
+                .query(GROUP, topic, 0)
+                .unwrap_or(min)
+                .min(max)
+                .max(min)
         };
         let begin = TransactionOffsets {
             half: committed(TRANS_HALF_TOPIC),

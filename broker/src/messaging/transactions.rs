@@ -121,7 +121,7 @@ impl<'a> HalfMessage<'a> {
     }
 
     /// The properties of the next copy in the half queue. They contain the offset of the original half message, so that
-    /// an answer for any copy finishes the transaction.
+    /// a response for any copy finishes the transaction.
     pub(crate) fn copied_properties(&self, check_times: Option<i32>) -> Vec<u8> {
         let mut properties = self.record.properties.to_vec();
         set_property(

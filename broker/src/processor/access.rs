@@ -230,9 +230,10 @@ impl RequiredPermission {
         body: &[u8],
     ) -> AccessRequest<'a> {
         let Authorizer::Users(_, cluster) = guard else {
-            return match self.only_users {
-                true => AccessRequest::default(),
-                false => self.named(header, body),
+            return if self.only_users {
+                AccessRequest::default()
+            } else {
+                self.named(header, body)
             };
         };
         let mut wanted = self.named(header, body);
@@ -275,8 +276,9 @@ impl RequiredPermission {
                 };
                 let group = || {
                     let mut fields = header.ext();
-                    let found = fields.find(|(name, _)| is_of_group(name.raw()));
-                    found.map(|(_, value)| value.to_cow())
+                    fields
+                        .find(|(name, _)| is_of_group(name.raw()))
+                        .map(|(_, value)| value.to_cow())
                 };
                 for (name, value) in header.ext() {
                     let is_topic = match name.raw() {
@@ -327,9 +329,10 @@ fn resource(kind: ResourceType, name: Cow<'_, str>, actions: ActionSet) -> AclRe
         Some(group) => AclResource {
             kind: ResourceType::Group,
             name: group.into(),
-            actions: match actions.intersects(ActionSet::PUB) {
-                true => ActionSet::SUB,
-                false => actions,
+            actions: if actions.intersects(ActionSet::PUB) {
+                ActionSet::SUB
+            } else {
+                actions
             },
         },
         None => AclResource {
@@ -473,9 +476,12 @@ pub(super) fn check(
         connection.peer().ip(),
         user,
         |secret| is_within || signed.is_signed_by(secret),
-        || match is_known {
-            true => AccessRequest::default(),
-            false => needs.access_request(guard, is_group, &request.header, request.body),
+        || {
+            if is_known {
+                AccessRequest::default()
+            } else {
+                needs.access_request(guard, is_group, &request.header, request.body)
+            }
         },
     );
     if !is_known

@@ -1,4 +1,4 @@
-//! Requests of the tools for the accounts of `plain_acl.yml`: 50 to 53. The answers are those of 4.9.
+//! Requests of the tools for the accounts of `plain_acl.yml`: 50 to 53. The responses are those of 4.9.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,9 +36,8 @@ pub(super) fn update_account(
         Some(text.split(',').map(str::to_owned).collect())
     };
     let text = |name: &str| request.ext(name).map(str::to_owned);
-    let account: PlainAccessConfig = match request.body.is_empty() {
-        false => body(request)?,
-        true => PlainAccessConfig {
+    let account: PlainAccessConfig = if request.body.is_empty() {
+        PlainAccessConfig {
             access_key: request.text("accessKey")?.to_owned(),
             secret_key: text("secretKey"),
             white_remote_address: text("whiteRemoteAddress"),
@@ -47,7 +46,9 @@ pub(super) fn update_account(
             default_group_perm: text("defaultGroupPerm"),
             topic_perms: list("topicPerms"),
             group_perms: list("groupPerms"),
-        },
+        }
+    } else {
+        body(request)?
     };
     let what = format!("the update of the account {}", account.access_key);
     edit(broker, PlainAclEdit::Account(account), UPDATE_FAILED, &what)
@@ -68,8 +69,11 @@ pub(super) fn update_white_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> HandlerResult {
-    let list = request.text_or_blank("globalWhiteAddrs").split(',');
-    let list = list.map(str::trim).filter(|address| !address.is_empty());
+    let list = request
+        .text_or_blank("globalWhiteAddrs")
+        .split(',')
+        .map(str::trim)
+        .filter(|address| !address.is_empty());
     let file = request
         .ext("aclFileFullPath")
         .filter(|path| !path.is_empty());

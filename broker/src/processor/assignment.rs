@@ -16,7 +16,7 @@ use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 const POP: &str = "POP";
 const PULL: &str = "PULL";
 
-/// QUERY_ASSIGNMENT (400). An answer without a list tells the consumer to keep what it has.
+/// QUERY_ASSIGNMENT (400). A response without a list tells the consumer to keep what it has.
 pub(super) async fn query_assignment(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -66,19 +66,23 @@ pub(crate) fn mode(
     let config = broker.node.config();
     let by_default = || SetMessageRequestModeRequestBody {
         consumer_group: group.to_owned(),
-        mode: match config
+        mode: if config
             .default_message_request_mode
             .eq_ignore_ascii_case(POP)
             && !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
         {
-            true => POP.to_owned(),
-            false => PULL.to_owned(),
+            POP.to_owned()
+        } else {
+            PULL.to_owned()
         },
         pop_share_queue_num: config.default_pop_share_queue_num,
         topic: topic.to_owned(),
     };
-    let decided = broker.metadata.request_modes.get(topic, group);
-    decided.unwrap_or_else(by_default)
+    broker
+        .metadata
+        .request_modes
+        .get(topic, group)
+        .unwrap_or_else(by_default)
 }
 
 /// All queues from which consumers may read, in order. Without name servers, those of this broker.
@@ -205,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_are_divided_as_by_the_original() {
+    fn queues_are_divided_as_by_upstream() {
         let queues: Vec<MessageQueue> = (0..8).map(|id| MessageQueue::new("T", "b", id)).collect();
         let of = |strategy, members: &[&str], client: &str, share| {
             let assigned = assign(strategy, &queues, members, client, share);

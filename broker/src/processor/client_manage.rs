@@ -15,7 +15,7 @@ use crate::role::ReplicaRole;
 use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 
 /// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is registered after the close.
-/// The ext fields of 5.x's second version are left out of the answer, which switches it off.
+/// The ext fields of 5.x's second version are left out of the response, which switches it off.
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -222,7 +222,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn clients_and_locks_expire_with_time_and_not_with_the_clock() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let clock = Arc::new(FakeClock {
             wall: AtomicI64::new(1_700_000_000_000),
             monotonic: AtomicI64::new(FIVE_MINUTES),
@@ -231,7 +231,7 @@ mod tests {
             bind_address: "127.0.0.1".to_owned(),
             listen_port: 0,
             http_port: 0,
-            store_path_root_dir: folder.path().to_string_lossy().into_owned(),
+            store_path_root_dir: directory.path().to_string_lossy().into_owned(),
             mapped_file_size_commit_log: 1 << 20,
             shutdown_drain_ms: 0,
             ..BrokerConfig::default()
@@ -253,12 +253,12 @@ mod tests {
             let queue = r#"{"brokerName":"b","queueId":0,"topic":"T"}"#;
             let body =
                 format!(r#"{{"clientId":"{client}","consumerGroup":"G","mqSet":[{queue}]}}"#);
-            let answer = ask(&other, request_code::LOCK_BATCH_MQ, body).await;
-            String::from_utf8_lossy(&answer.body).contains("queueId")
+            let response = ask(&other, request_code::LOCK_BATCH_MQ, body).await;
+            String::from_utf8_lossy(&response.body).contains("queueId")
         };
         let heartbeat = r#"{"clientID":"a","consumerDataSet":[{"groupName":"G"}],"producerDataSet":[{"groupName":"P"}]}"#;
-        let answer = ask(&client, request_code::HEART_BEAT, heartbeat.to_owned()).await;
-        assert_eq!(answer.code, response_code::SUCCESS);
+        let response = ask(&client, request_code::HEART_BEAT, heartbeat.to_owned()).await;
+        assert_eq!(response.code, response_code::SUCCESS);
         assert!(lock("a").await);
 
         for step in [FIVE_MINUTES, -2 * FIVE_MINUTES] {

@@ -23,7 +23,7 @@ const CONFIG_BLACK_LIST: &[&str] = &[
 /// `mqadmin exportConfigs` of 4.9 fails without it.
 const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 
-/// GET_BROKER_CONFIG (26). Beside upstream's `version` the answer carries `configHash`, the hash of the file that the
+/// GET_BROKER_CONFIG (26). Beside upstream's `version` the response carries `configHash`, the hash of the file that the
 /// process started with: a file that changed since then is seen by comparing the two.
 pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
@@ -51,7 +51,7 @@ pub(crate) fn get_broker_config(
 /// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Dynamic keys take effect at once; the others are
 /// only written to the file and need a restart. The function writes a file, so it may block.
 ///
-/// A successful answer can have a remark, for example that a key needs a restart or that the file could not be written.
+/// A successful response can have a remark, for example that a key needs a restart or that the file could not be written.
 pub(crate) fn update_broker_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -137,11 +137,11 @@ pub(crate) fn update_broker_config(
         ?remarks,
         "the configuration was updated by request"
     );
-    let answer = RemotingCommand::response(response_code::SUCCESS);
+    let response = RemotingCommand::response(response_code::SUCCESS);
     Ok(if remarks.is_empty() {
-        answer
+        response
     } else {
-        answer.with_remark(remarks.join("; "))
+        response.with_remark(remarks.join("; "))
     })
 }
 

@@ -51,7 +51,7 @@ pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
 
 /// QUERY_CONSUMER_OFFSET (14).
 ///
-/// Without a stored offset, the answer is 0 for a young queue, so that its messages are read from the start. For other
+/// Without a stored offset, the response is 0 for a young queue, so that its messages are read from the start. For other
 /// queues it is QUERY_NOT_FOUND (22), and the client decides where to start.
 ///
 /// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks for the maximum

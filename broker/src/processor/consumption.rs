@@ -181,7 +181,7 @@ pub(crate) fn query_topic_consume_by_who(
 }
 
 /// QUERY_CORRECTION_OFFSET (308): for each queue the smallest offset of all groups but `filterGroups`; 2⁶³ − 1 where `compareGroup`
-/// is behind that. Upstream's answer changes its own table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
+/// is behind that. Upstream's response changes its own table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
 pub(crate) fn query_correction_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -339,14 +339,14 @@ pub(crate) fn query_consume_queue(
         )));
     };
     let group = request.text_or_blank("consumerGroup");
-    let mut answer = QueryConsumeQueueResponseBody {
+    let mut response = QueryConsumeQueueResponseBody {
         max_queue_index: queue.max_offset(),
         min_queue_index: queue.min_offset(),
         ..QueryConsumeQueueResponseBody::default()
     };
     if !group.is_empty() {
-        answer.subscription_data = subscription(broker, group, topic);
-        answer.filter_data = Some(match &answer.subscription_data {
+        response.subscription_data = subscription(broker, group, topic);
+        response.filter_data = Some(match &response.subscription_data {
             None => format!("{group}@{topic} is not online!"),
             Some(_) => "null".to_owned(),
         });
@@ -358,7 +358,7 @@ pub(crate) fn query_consume_queue(
     if units.is_empty() {
         let remark = format!("Index {index} of {queue_id}@{topic} is not exist!");
         return Ok(RemotingCommand::response(response_code::SUCCESS)
-            .json_body(&answer)
+            .json_body(&response)
             .with_remark(remark));
     }
     // `eval` stays false: upstream sets it only if the subscription has a compiled SQL92 filter.
@@ -368,6 +368,6 @@ pub(crate) fn query_consume_queue(
         tags_code,
         ..ConsumeQueueData::default()
     };
-    answer.queue_data = Some(units.into_iter().map(data).collect());
-    ok_json(&answer)
+    response.queue_data = Some(units.into_iter().map(data).collect());
+    ok_json(&response)
 }

@@ -1,4 +1,4 @@
-//! Answers that wait until the log is written, to requests other than sends.
+//! Responses that wait until the log is written, to requests other than sends.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::BrokerState;
 use crate::ack::{AckLevel, AckPayload, PendingAck, SendAck};
 use crate::messaging::group_commit::AckWriter;
 
-/// What the answer repeats from its request.
+/// What the response repeats from its request.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredReply {
     pub(super) reply: ReplyKey,
@@ -30,7 +30,7 @@ impl DeferredReply {
         }
     }
 
-    /// An answer that waits until the log has reached `end`.
+    /// A response that waits until the log has reached `end`.
     pub(super) fn pending(
         &self,
         said: AckPayload,
@@ -57,7 +57,7 @@ impl DeferredReply {
     }
 }
 
-/// Writes the log and sends the answer when its position is reached.
+/// Writes the log and sends the response when its position is reached.
 pub(super) fn respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,

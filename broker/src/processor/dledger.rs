@@ -34,8 +34,10 @@ fn refused(group: &DLedgerHandle, why: &member::RaftRequestError) -> RequestErro
     if *why != member::RaftRequestError::NotLeader {
         return RequestError::system_error(why.to_string());
     }
-    let leader = group.status().and_then(|s| s.role.leader);
-    let leader = leader.map_or_else(|| "nobody".to_owned(), name_of);
+    let leader = group
+        .status()
+        .and_then(|s| s.role.leader)
+        .map_or_else(|| "nobody".to_owned(), name_of);
     RequestError::new(
         response_code::SERVICE_NOT_AVAILABLE,
         format!("{why}: {leader} does"),
@@ -56,7 +58,7 @@ pub(crate) fn get_status(broker: &Arc<AdminContext>, _request: &RemotingCommand)
     ok_json(&group(broker)?.report())
 }
 
-/// DLEDGER_TRANSFER_LEADERSHIP (20102). The answer is sent when the transfer has started.
+/// DLEDGER_TRANSFER_LEADERSHIP (20102). The response is sent when the transfer has started.
 pub(crate) fn transfer_leadership(
     broker: &Arc<AdminContext>,
     request: &RemotingCommand,
@@ -68,7 +70,7 @@ pub(crate) fn transfer_leadership(
     ok()
 }
 
-/// DLEDGER_ADD_MEMBER (20103). The answer is sent when the change is in the leader's log, before it is committed.
+/// DLEDGER_ADD_MEMBER (20103). The response is sent when the change is in the leader's log, before it is committed.
 pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) -> HandlerResult {
     let group = group(broker)?;
     let header: DLedgerAddMemberRequestHeader = request.header()?;
@@ -83,7 +85,7 @@ pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) 
     ok()
 }
 
-/// DLEDGER_REMOVE_MEMBER (20104). The answer is sent when the change is in the leader's log, before it is committed.
+/// DLEDGER_REMOVE_MEMBER (20104). The response is sent when the change is in the leader's log, before it is committed.
 pub(crate) fn remove_member(
     broker: &Arc<AdminContext>,
     request: &RemotingCommand,

@@ -51,8 +51,9 @@ pub(crate) fn update_and_create_subscription_group_list(
     request: &RemotingCommand,
 ) -> HandlerResult {
     let list: SubscriptionGroupList = body(request)?;
-    let groups = list.group_config_list.into_iter();
-    let groups: Vec<_> = groups
+    let groups: Vec<_> = list
+        .group_config_list
+        .into_iter()
         .map(|config| checked(broker, config))
         .collect::<Result<_, _>>()?;
     broker.metadata.groups.update(groups)?;
@@ -73,13 +74,13 @@ pub(crate) fn get_all_subscription_group(
         &wrapper.data_version,
         total,
     );
-    let answer = RemotingCommand::response(response_code::SUCCESS);
+    let response = RemotingCommand::response(response_code::SUCCESS);
     let Some(page) = page else {
-        return Ok(answer.json_body(&wrapper));
+        return Ok(response.json_body(&wrapper));
     };
     let rows = std::mem::take(groups).into_iter();
     *groups = rows.skip(page.start).take(page.len()).collect();
-    Ok(answer
+    Ok(response
         .with_ext("totalGroupNum", total.to_string())
         .json_body(&wrapper))
 }

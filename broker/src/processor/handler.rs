@@ -1,4 +1,4 @@
-//! Answers of administrative requests, and access to a request's ext fields.
+//! Responses of administrative requests, and access to a request's ext fields.
 
 use std::str::FromStr;
 
@@ -100,9 +100,10 @@ pub(crate) fn page(
     let asked: Option<DataVersion> = request
         .ext("dataVersion")
         .and_then(|text| json::from_slice(text.as_bytes()).ok());
-    let from = match asked.as_ref() == Some(version) {
-        true => from.min(rows),
-        false => 0,
+    let from = if asked.as_ref() == Some(version) {
+        from.min(rows)
+    } else {
+        0
     };
     let most = request
         .number_or(most_field, MAX_PAGE_ROWS)

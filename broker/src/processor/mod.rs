@@ -84,7 +84,7 @@ pub struct ConnectionState {
     pending: Vec<PendingAck>,
     /// `unannounced` or `changed` is not empty.
     has_others: bool,
-    /// Answers that must also wait until the name servers know the topic.
+    /// Responses that must also wait until the name servers know the topic.
     unannounced: Vec<(PendingAck, Arc<Topic>)>,
     /// Leases that were changed.
     changed: pop::PendingLeaseChanges,
@@ -249,20 +249,20 @@ fn dispatch(
     }
 }
 
-fn reply_to(request: &impl ReplyTarget, answer: HandlerResult) -> RemotingCommand {
-    answer
+fn reply_to(request: &impl ReplyTarget, response: HandlerResult) -> RemotingCommand {
+    response
         .unwrap_or_else(RemotingCommand::from)
         .reply_to(request)
 }
 
-/// Appends an answer to the connection's output. A oneway request gets none.
+/// Appends a response to the connection's output. A oneway request gets none.
 fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     if !reply.is_oneway() {
         reply.encode(out);
     }
 }
 
-/// Sends a successful answer only when the changes since `before` are durable and the name servers know them. All other
+/// Sends a successful response only when the changes since `before` are durable and the name servers know them. All other
 /// answers are sent at once.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,

@@ -263,8 +263,7 @@ fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
 }
 
 fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
-    let known = broker.metadata.topics.get(topic);
-    known.ok_or_else(|| {
+    broker.metadata.topics.get(topic).ok_or_else(|| {
         RequestError::new(
             response_code::TOPIC_NOT_EXIST,
             format!("topic[{topic}] not exist, apply first please!"),
@@ -279,7 +278,7 @@ fn revive_queue_id(job: &PopJob) -> i32 {
     }
 }
 
-/// An answer without messages. Java's consumer needs the fields.
+/// A response without messages. Java's consumer needs the fields.
 fn empty_response(job: &PopJob, code: i32) -> RemotingCommand {
     let header = PopMessageResponseHeader {
         invisible_time: job.invisible_ms,
@@ -332,9 +331,10 @@ fn pop_response(
         order_count_info: Some(counts).filter(|counts| !counts.is_empty()),
     };
     let is_retry = |part: &PoppedQueueBatch| part.queue.source != PopSource::Topic;
-    let body: Bytes = match popped.parts.iter().any(is_retry) {
-        true => under_original_topic(broker, job, &popped).into(),
-        false => popped.records.freeze(),
+    let body: Bytes = if popped.parts.iter().any(is_retry) {
+        under_original_topic(broker, job, &popped).into()
+    } else {
+        popped.records.freeze()
     };
     RemotingCommand::response(response_code::SUCCESS)
         .with_remark("FOUND")
@@ -432,7 +432,7 @@ enum LeaseOperation {
     Extend(PoppedMessageRef, i64, i32),
 }
 
-/// Changes of leases that were not stored yet, and the answers that wait for that.
+/// Changes of leases that were not stored yet, and the responses that wait for that.
 #[derive(Default)]
 pub(super) struct PendingLeaseChanges {
     writer: LeaseRecordWriter,
@@ -451,8 +451,8 @@ pub(super) fn change_leases(
         let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
         let request = request.to_command();
         tokio::spawn(async move {
-            let answer = forward_to_master(&broker, &request).await;
-            connection.send(&answer.reply_to(&request));
+            let response = forward_to_master(&broker, &request).await;
+            connection.send(&response.reply_to(&request));
         });
         return;
     }
@@ -460,12 +460,12 @@ pub(super) fn change_leases(
         Ok(work) => work,
         Err(refused) => {
             let header = ChangeInvisibleTimeResponseHeader::default();
-            let mut answer = RemotingCommand::from(refused);
+            let mut response = RemotingCommand::from(refused);
             if request.header.code == request_code::CHANGE_MESSAGE_INVISIBLETIME {
                 // Java's client reads the fields before it looks at the code.
-                answer = answer.with_header(&header);
+                response = response.with_header(&header);
             }
-            return super::respond_inline(&answer.reply_to(request), out);
+            return super::respond_inline(&response.reply_to(request), out);
         }
     };
     let asked = DeferredReply::of(request);
@@ -504,30 +504,30 @@ async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> R
         let address = route.broker_datas.iter().find(own)?.broker_addrs.get(&0)?;
         (address != broker.node.address()).then(|| address.clone())
     });
-    let answer = match master {
+    let response = match master {
         Some(master) => {
             let passed = forwarded_request(request);
-            let answer = broker
+            let response = broker
                 .masters
                 .invoke(&master, passed, FORWARD_TIMEOUT)
                 .await;
-            answer.map_err(|error| error.to_string())
+            response.map_err(|error| error.to_string())
         }
         None => Err("the group has no master at the moment".to_owned()),
     };
-    answer.unwrap_or_else(|why| {
-        let answer = RemotingCommand::error(response_code::SLAVE_NOT_AVAILABLE, why);
+    response.unwrap_or_else(|why| {
+        let response = RemotingCommand::error(response_code::SLAVE_NOT_AVAILABLE, why);
         match request.code {
             // Java's client reads the fields before it looks at the code.
             request_code::CHANGE_MESSAGE_INVISIBLETIME => {
-                answer.with_header(&ChangeInvisibleTimeResponseHeader::default())
+                response.with_header(&ChangeInvisibleTimeResponseHeader::default())
             }
-            _ => answer,
+            _ => response,
         }
     })
 }
 
-/// Stores the changes of a socket read in one record. The answers wait like those of sends, but never for a slave that is
+/// Stores the changes of a socket read in one record. The responses wait like those of sends, but never for a slave that is
 /// away.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
@@ -640,12 +640,13 @@ fn named(
             source,
             id: queue_id,
         },
-        batch: match is_ours {
-            true => handle.batch,
-            false => PopBatchId {
+        batch: if is_ours {
+            handle.batch
+        } else {
+            PopBatchId {
                 start: -1,
                 pop_time: -1,
-            },
+            }
         },
         offset,
         group,
@@ -691,7 +692,7 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
 }
 
 impl LeaseOperation {
-    /// Changes the leases in memory. Returns the content of the answer. As in upstream, a handle that is not known or no
+    /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle that is not known or no
     /// longer valid is no error.
     fn execute(
         &self,
@@ -714,10 +715,10 @@ impl LeaseOperation {
                     invisible_time: *time,
                     revive_qid: *revive_queue_id,
                 };
-                let answer = RemotingCommand::response(response_code::SUCCESS)
+                let response = RemotingCommand::response(response_code::SUCCESS)
                     .with_header(&header)
                     .reply_to(reply);
-                AckPayload::Frame(Box::new(answer.to_frame()))
+                AckPayload::Frame(Box::new(response.to_frame()))
             }
         }
     }
@@ -731,9 +732,10 @@ pub(crate) fn peek_message(broker: &Arc<BrokerState>, request: &RemotingCommand)
     let mut job = job(broker, &config, (group, topic), header.queue_id, None)?;
     job.max_count = usize::try_from(header.max_msg_nums).unwrap_or(0);
     let (found, rest) = pop::peek(broker, &job);
-    let (code, remark) = match found.is_empty() {
-        true => (response_code::PULL_NOT_FOUND, "NO_MESSAGE_IN_QUEUE"),
-        false => (response_code::SUCCESS, "FOUND"),
+    let (code, remark) = if found.is_empty() {
+        (response_code::PULL_NOT_FOUND, "NO_MESSAGE_IN_QUEUE")
+    } else {
+        (response_code::SUCCESS, "FOUND")
     };
     let header = PopMessageResponseHeader {
         rest_num: rest,

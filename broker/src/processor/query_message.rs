@@ -36,7 +36,7 @@ pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand
         number("beginTimestamp", 0),
         number("endTimestamp", i64::MAX),
     );
-    let answer = if found.records.is_empty() {
+    let response = if found.records.is_empty() {
         RemotingCommand::error(
             response_code::QUERY_NOT_FOUND,
             "can not find message, maybe time range not correct",
@@ -48,7 +48,7 @@ pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand
         }
         RemotingCommand::response(response_code::SUCCESS).with_body(body.freeze())
     };
-    let answer = answer
+    let response = response
         .with_ext(
             "indexLastUpdateTimestamp",
             found.index_last_update_timestamp.to_string(),
@@ -57,7 +57,7 @@ pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand
             "indexLastUpdatePhyoffset",
             found.index_last_update_phy_offset.to_string(),
         );
-    Ok(answer)
+    Ok(response)
 }
 
 /// Returns the record at the offset in the message id. The host in the id is ignored.

@@ -23,8 +23,8 @@ pub(crate) async fn recall_message(
 ) -> HandlerResult {
     if let Some(address) = owner(&broker, &request).await {
         let passed = forwarded_request(&request);
-        let answer = broker.masters.invoke(&address, passed, FORWARD_TIMEOUT);
-        return answer.await.map_err(|error| {
+        let response = broker.masters.invoke(&address, passed, FORWARD_TIMEOUT);
+        return response.await.map_err(|error| {
             RequestError::system_error(format!("recall failed, {address} does not answer: {error}"))
         });
     }

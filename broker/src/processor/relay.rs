@@ -100,7 +100,7 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Handle
         )));
     }
     match connection.invoke(request.clone(), RELAY_TIMEOUT).await {
-        Ok(answer) => Ok(answer),
+        Ok(response) => Ok(response),
         Err(InvokeError::Timeout(..)) => Err(RequestError::new(
             response_code::CONSUME_MSG_TIMEOUT,
             format!(
@@ -156,20 +156,20 @@ pub(crate) async fn get_consumer_status(
         ));
     }
     for (client_id, call) in calls {
-        if let Ok(Some(answer)) = call.await {
+        if let Ok(Some(response)) = call.await {
             status
                 .consumer_table
-                .insert(client_id.to_string(), answer.message_queue_table);
+                .insert(client_id.to_string(), response.message_queue_table);
         }
     }
     let text = json::to_vec(&status, QueueKeyStyle::for_language(request.language));
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(text))
 }
 
-async fn ask(connection: &Connection, question: RemotingCommand) -> Option<GetConsumerStatusBody> {
-    let answer = connection.invoke(question, STATUS_TIMEOUT).await.ok()?;
-    if !answer.is_success() || answer.body.is_empty() {
+async fn ask(connection: &Connection, request: RemotingCommand) -> Option<GetConsumerStatusBody> {
+    let response = connection.invoke(request, STATUS_TIMEOUT).await.ok()?;
+    if !response.is_success() || response.body.is_empty() {
         return None;
     }
-    answer.json().map_err(|error| tracing::warn!(%error, peer = %connection.peer(), "an answer to 221 cannot be read")).ok()
+    response.json().map_err(|error| tracing::warn!(%error, peer = %connection.peer(), "an answer to 221 cannot be read")).ok()
 }

@@ -74,7 +74,7 @@ pub(crate) async fn send_reply_message(
     };
     let passed_on = request.ext(FORWARDED).is_some();
     let pushed = deliver(&broker, from, &header, &client_id, &request, passed_on).await;
-    let mut answer = SendMessageResponseHeader {
+    let mut response = SendMessageResponseHeader {
         msg_id: "0".to_owned(),
         queue_id: header.queue_id,
         ..SendMessageResponseHeader::default()
@@ -84,14 +84,14 @@ pub(crate) async fn send_reply_message(
         let stored =
             tokio::task::spawn_blocking(move || store(&state, from, &topic, &header, &request));
         if let Ok(Some((id, queue_offset))) = stored.await {
-            answer.msg_id = id.to_string();
-            answer.queue_offset = queue_offset;
+            response.msg_id = id.to_string();
+            response.queue_offset = queue_offset;
         }
     }
     pushed?;
     let config = broker.node.config();
     Ok(RemotingCommand::response(response_code::SUCCESS)
-        .with_header(&answer)
+        .with_header(&response)
         .with_ext("MSG_REGION", &config.region_id)
         .with_ext("TRACE_ON", config.trace_on.to_string()))
 }
@@ -182,10 +182,10 @@ async fn push(
         })
         .with_body(request.body.clone());
     match connection.invoke(push, PUSH_TIMEOUT).await {
-        Ok(answer) if answer.is_success() => Ok(()),
-        Ok(answer) => Err(RequestError::system_error(format!(
+        Ok(response) if response.is_success() => Ok(()),
+        Ok(response) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {}",
-            answer.remark.unwrap_or_default()
+            response.remark.unwrap_or_default()
         ))),
         Err(error) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {error}"
@@ -211,11 +211,11 @@ async fn forward(
         let Some(address) = master.broker_addrs.get(&0) else {
             continue;
         };
-        let Ok(answer) = admin.invoke(address, forwarded_request(request)).await else {
+        let Ok(response) = admin.invoke(address, forwarded_request(request)).await else {
             continue;
         };
-        let remark = answer.remark.clone().unwrap_or_default();
-        if answer.is_success() {
+        let remark = response.remark.clone().unwrap_or_default();
+        if response.is_success() {
             return Some(Ok(()));
         }
         if remark.starts_with(PUSH_FAILED) && !remark.ends_with(NOT_FOUND) {

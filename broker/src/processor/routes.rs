@@ -25,7 +25,7 @@ use crate::ha::peer;
 use crate::role::ReplicaRole;
 use crate::slave;
 
-/// An answer that is computed asynchronously.
+/// A response that is computed asynchronously.
 pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
 
 /// Where and how a request is served.
@@ -49,7 +49,7 @@ pub(super) struct RequestRoute {
     pub(super) serve: RouteHandler,
     /// Whether only a master serves the request.
     pub(super) on_master: bool,
-    /// Whether a successful answer promises that a topic or group exists or is deleted. Such an answer waits until the
+    /// Whether a successful response promises that a topic or group exists or is deleted. Such a response waits until the
     /// change is on disk, or committed by a dledger group, and until the name servers know it. Upstream does the same:
     /// a consumer asks for the route of its retry topic right after its heartbeat.
     pub(super) wait_for_metadata: bool,
@@ -136,8 +136,11 @@ impl RequestRoute {
             _ if !self.on_master => Ok(()),
             ReplicaRole::Master => Ok(()),
             ReplicaRole::Slave => {
-                let master = role.master.address.as_deref();
-                let master = master.map_or_else(String::new, |address| format!(" ({address})"));
+                let master = role
+                    .master
+                    .address
+                    .as_deref()
+                    .map_or_else(String::new, |address| format!(" ({address})"));
                 Err(RequestError::system_error(format!(
                     "this broker is a slave: topics and groups are changed on its master{master}, from which it copies them"
                 )))
@@ -571,7 +574,7 @@ pub const NOT_SERVED: &[(i32, &str)] = &[
 ];
 
 #[cfg(test)]
-#[path = "../../tests/original/requests.rs"]
+#[path = "../../tests/upstream/requests.rs"]
 mod requests;
 
 #[cfg(test)]
@@ -747,8 +750,8 @@ mod tests {
 
     /// `tests/clients/run.sh replication` compares the table with Apache's broker.
     #[test]
-    fn users_may_do_what_the_original_allows_with_named_exceptions() {
-        let recorded = include_str!("../../tests/original/decisions-5.3.3.txt");
+    fn users_may_do_what_upstream_allows_with_named_exceptions() {
+        let recorded = include_str!("../../tests/upstream/decisions-5.3.3.txt");
         let mut users = vec![User::administrator(
             requests::ADMINISTRATOR,
             requests::PASSWORD,
@@ -757,14 +760,14 @@ mod tests {
             let user = User::create(&info).unwrap();
             user.granted(&acl.policies).unwrap()
         }));
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
         let settings = AuthSettings {
             users,
             authorizes: true,
             ..AuthSettings::default()
         };
-        let path = folder.path().join("users.json");
+        let path = directory.path().join("users.json");
         let files = Arc::new(LocalFileCommitter::new(Arc::clone(&saver)));
         let clock = Arc::new(store::SystemClock);
         let users = UserManager::load(path, settings, saver, clock, files).unwrap();
@@ -794,10 +797,10 @@ mod tests {
 
     #[test]
     fn every_request_is_decided_as_the_reference_says() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
-        std::fs::write(folder.path().join("plain_acl.yml"), accounts).unwrap();
-        let acl = crate::access::plain::PlainAcl::open(folder.path()).unwrap();
+        std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
+        let acl = crate::access::plain::PlainAcl::open(directory.path()).unwrap();
         let guard = access::Authorizer::Plain(Arc::new(acl));
         let left_out = NOT_SERVED.iter().map(|(code, _)| *code);
         for request in served().chain(SERVED_DIRECTLY).chain(left_out) {

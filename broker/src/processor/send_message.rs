@@ -2,7 +2,7 @@
 //! [`put`](crate::messaging::put) and its results into answers.
 //!
 //! A message is appended to the log's memory while its request is read. [`finish`] then writes the messages of all
-//! requests of one socket read together, and sends the answers.
+//! requests of one socket read together, and sends the responses.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::topic::Topic;
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 
-/// Checks one message and appends it. [`finish`] sends its answer.
+/// Checks one message and appends it. [`finish`] sends its response.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -80,7 +80,7 @@ pub(super) fn send(
     }
 }
 
-/// Keeps the answer of a stored message until the message is as durable as its level requires.
+/// Keeps the response of a stored message until the message is as durable as its level requires.
 fn queue_ack(
     local: &mut ConnectionState,
     request: &RequestView<'_>,
@@ -120,7 +120,7 @@ fn queue_ack(
     }
 }
 
-/// Writes all messages of one socket read together, then sends the answers that need not wait any longer. On a worker
+/// Writes all messages of one socket read together, then sends the responses that need not wait any longer. On a worker
 /// thread of the broker's own runtime, both happen at the end of its [turn](turn), for all connections that it served.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
@@ -147,37 +147,37 @@ pub(super) fn finish(
     round.end();
 }
 
-/// Sends the answer of a message whose topic was just created. Like upstream, it first waits until the topic is saved
+/// Sends the response of a message whose topic was just created. Like upstream, it first waits until the topic is saved
 /// and registered at the name servers. Other requests of the connection need not wait.
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     level: AckLevel,
-    answer: SendAck,
+    response: SendAck,
     topic: Arc<Topic>,
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
         // In a dledger group the message is behind its topic in the same log. If the topic's outcome is unknown, so is
-        // the message's, and the message's answer reports it.
+        // the message's, and the message's response reports it.
         let _ = broker
             .wait_for_metadata(broker.metadata.agreement.current_version())
             .await;
         topic.set_registered();
         let reached = || broker.reached(level);
-        if let Some(answer) = broker.acks.wait(level, &connection, answer, reached) {
+        if let Some(response) = broker.acks.wait(level, &connection, response, reached) {
             let mut out = BytesMut::new();
             let ids = &mut String::new();
             broker
                 .acks
                 .writer()
-                .write(&mut out, &answer, answer.code, None, ids);
+                .write(&mut out, &response, response.code, None, ids);
             connection.send_encoded(&out);
             broker
                 .node
                 .metrics
                 .put_latency
-                .record(answer.started.elapsed());
+                .record(response.started.elapsed());
         } else if let Some(reason) = broker.store.poisoned() {
             broker.acks.fail_all(&reason);
         }

@@ -9,7 +9,7 @@ use super::handler::{HandlerResult, RequestError, ok, ok_json, ok_text};
 use crate::BrokerState;
 use crate::{ha, slave};
 
-/// Size of one part of the answer to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed it.
+/// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed it.
 const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame; all others get the
@@ -26,10 +26,10 @@ pub(crate) fn get_all_consumer_offset(
         .metadata
         .offsets
         .encode_after(after, OFFSET_PAGE_BYTES);
-    let answer = ok_text(text)?;
+    let response = ok_text(text)?;
     Ok(match last {
-        Some(last) => answer.with_ext(slave::OFFSETS_AFTER, last),
-        None => answer,
+        Some(last) => response.with_ext(slave::OFFSETS_AFTER, last),
+        None => response,
     })
 }
 
@@ -38,13 +38,13 @@ pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> HandlerResult {
-    let answer = ok_text(broker.schedule.encode_for_slaves())?;
+    let response = ok_text(broker.schedule.encode_for_slaves())?;
     if request.ext(slave::DELIVERED_BELOW).is_none() {
-        return Ok(answer);
+        return Ok(response);
     }
     // Must be read after the offsets.
     let below = broker.store.confirm_offset().to_string();
-    Ok(answer.with_ext(slave::DELIVERED_BELOW, below))
+    Ok(response.with_ext(slave::DELIVERED_BELOW, below))
 }
 
 /// GET_TIMER_CHECK_POINT (60): the progress of the delivery of timer messages.

@@ -54,8 +54,11 @@ pub(crate) fn update_and_create_topic_list(
     let mut list: CreateTopicListRequestBody = body(request)?;
     for config in &mut list.topic_config_list {
         check_topic_name(broker, &config.topic_name)?;
-        let known = broker.metadata.topics.get(&config.topic_name);
-        let known = known.map(|topic| topic.config.attributes.clone());
+        let known = broker
+            .metadata
+            .topics
+            .get(&config.topic_name)
+            .map(|topic| topic.config.attributes.clone());
         config.attributes = attributes::alter(known, &attributes::changes(&config.attributes))
             .map_err(RequestError::system_error)?;
         validate_config(config).map_err(invalid)?;
@@ -139,12 +142,12 @@ pub(crate) fn get_all_topic_config(
         table.version(),
         topics.len(),
     );
-    let answer = RemotingCommand::response(response_code::SUCCESS);
+    let response = RemotingCommand::response(response_code::SUCCESS);
     Ok(match page {
-        Some(page) => answer
+        Some(page) => response
             .with_ext("totalTopicNum", topics.len().to_string())
             .json_body(&table.wrapper(&topics[page])),
-        None => answer.json_body(&table.wrapper(topics)),
+        None => response.json_body(&table.wrapper(topics)),
     })
 }
 
@@ -289,9 +292,12 @@ mod attributes {
 
     /// The changes of request 18, which has them as a map, in the form of a single topic's request.
     pub(super) fn changes(map: &AttributeMap) -> String {
-        let change = |(key, value): (&String, &String)| match key.starts_with('-') {
-            true => key.clone(),
-            false => format!("{key}={value}"),
+        let change = |(key, value): (&String, &String)| {
+            if key.starts_with('-') {
+                key.clone()
+            } else {
+                format!("{key}={value}")
+            }
         };
         map.iter().map(change).collect::<Vec<_>>().join(",")
     }

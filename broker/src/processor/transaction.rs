@@ -24,7 +24,7 @@ use crate::messaging::transactions::{HalfMessage, TransactionDecision};
 const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at once; otherwise on a
-/// thread that may block. The answer waits for the log like the answer to a send.
+/// thread that may block. The response waits for the log like the response to a send.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -41,9 +41,10 @@ pub(super) fn end_transaction(
         let done = RemotingCommand::response(response_code::SUCCESS).reply_to(request);
         return super::respond_inline(&done, out);
     }
-    let half_message = match broker.half_messages.is_loaded() {
-        true => broker.store.record_in_memory(ending.position),
-        false => None,
+    let half_message = if broker.half_messages.is_loaded() {
+        broker.store.record_in_memory(ending.position)
+    } else {
+        None
     };
     let Some(half_message) = half_message else {
         return end_transaction_slow(broker, connection, ending, request, out);
@@ -133,7 +134,7 @@ impl EndTransactionJob {
         })
     }
 
-    /// Appends the commit or rollback. The caller must write the log, and send the answer when the log has reached the
+    /// Appends the commit or rollback. The caller must write the log, and send the response when the log has reached the
     /// returned level.
     fn end(
         &self,
@@ -182,10 +183,11 @@ pub(crate) fn resume_check_half_message(
     let era = broker.acks.epoch();
     let appended = half_queue::resume(broker, record)?;
     broker.store.drive();
-    match broker.wait_written(appended.end, era) {
-        true => ok(),
-        false => Err(RequestError::system_error(
+    if broker.wait_written(appended.end, era) {
+        ok()
+    } else {
+        Err(RequestError::system_error(
             "the log was not written in time",
-        )),
+        ))
     }
 }

@@ -61,9 +61,10 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
             && (!known.contains(name) || reading.contains_key(rest))
         {
             let pops = |group: &&String| original(broker, group, name).is_some();
-            let group = match reading.contains_key(rest) {
-                true => rest,
-                false => reading.keys().find(pops).map_or(rest, String::as_str),
+            let group = if reading.contains_key(rest) {
+                rest
+            } else {
+                reading.keys().find(pops).map_or(rest, String::as_str)
             };
             let topics = reading.entry(group.to_owned()).or_default();
             topics.insert(name.to_owned());
@@ -75,9 +76,10 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
 
 /// The topic whose popped messages this group retries from this retry topic.
 fn original<'a>(broker: &BrokerState, group: &str, retries: &'a str) -> Option<&'a str> {
-    let sources = [PopSource::Retry, PopSource::RetryV2].into_iter();
-    let mut topics = sources.filter_map(|source| source.original(group, retries));
-    topics.find(|topic| broker.metadata.topics.get(topic).is_some())
+    [PopSource::Retry, PopSource::RetryV2]
+        .into_iter()
+        .filter_map(|source| source.original(group, retries))
+        .find(|topic| broker.metadata.topics.get(topic).is_some())
 }
 
 /// A topic that the group reads. Nobody subscribes to the retries of popped messages: they come with their topic.

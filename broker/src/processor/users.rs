@@ -18,7 +18,7 @@ use crate::role::ReplicaRole;
 use crate::slave;
 use crate::users::UserChangeError;
 
-/// Size of one part of the answer to slaves, in bytes. The last user may exceed it.
+/// Size of one part of the response to slaves, in bytes. The last user may exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
 impl From<UserChangeError> for RequestError {
@@ -46,9 +46,9 @@ pub(super) async fn change(
     match (role.role, &role.master.address) {
         (ReplicaRole::Master, _) => {
             let before = broker.metadata.agreement.current_version();
-            let answer = make(&broker, from, &request)?;
+            let response = make(&broker, from, &request)?;
             broker.metadata.agreement.wait_committed(before).await?;
-            Ok(answer)
+            Ok(response)
         }
         (ReplicaRole::Slave, Some(master)) => {
             // The request stays as its user has signed it.
@@ -57,8 +57,8 @@ pub(super) async fn change(
                 ..ClientConfig::default()
             });
             let master = peer::main_address(&broker.node.client(), &broker, master).await;
-            let answer = client.invoke(&master, request, slave::CALL_TIMEOUT).await;
-            answer.map_err(|error| {
+            let response = client.invoke(&master, request, slave::CALL_TIMEOUT).await;
+            response.map_err(|error| {
                 RequestError::system_error(format!(
                     "this broker is a slave, and its master {master} did not answer: {error}"
                 ))
@@ -102,24 +102,23 @@ fn check_rank<'a>(
         && raw.init_authentication_user.0.is_empty()
         && raw.inner_client_authentication_credentials.0.is_empty();
     let mut rows = rows.into_iter();
-    match !rows.any(|user| user.user_type == UserType::Super)
+    if !rows.any(|user| user.user_type == UserType::Super)
         || is_open
         || is_by_super_user(broker, request)
     {
-        true => Ok(()),
-        false => {
-            let why = "only super users may create, change or delete super users";
-            let user = request.text_or_blank(ACCESS_KEY);
-            let denied = AccessDenied::Forbidden {
-                user: user.to_owned(),
-                missing: why.to_owned(),
-            };
-            broker.metadata.users.refusals.count(&denied);
-            let what = (request_code::name(request.code), request.code);
-            let named = request.text_or_blank("username");
-            access::audit(from, Some(user), what, named, &Err(denied));
-            Err(why.to_owned())
-        }
+        Ok(())
+    } else {
+        let why = "only super users may create, change or delete super users";
+        let user = request.text_or_blank(ACCESS_KEY);
+        let denied = AccessDenied::Forbidden {
+            user: user.to_owned(),
+            missing: why.to_owned(),
+        };
+        broker.metadata.users.refusals.count(&denied);
+        let what = (request_code::name(request.code), request.code);
+        let named = request.text_or_blank("username");
+        access::audit(from, Some(user), what, named, &Err(denied));
+        Err(why.to_owned())
     }
 }
 
@@ -210,7 +209,7 @@ fn edit(
     ok()
 }
 
-/// AUTH_GET_USER (3004). The answer to an unknown name has no body. Only super users see passwords.
+/// AUTH_GET_USER (3004). The response to an unknown name has no body. Only super users see passwords.
 pub(super) fn get_user(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let name = request.text("username")?;
     match broker.metadata.users.find(name) {
@@ -224,19 +223,26 @@ pub(super) fn list_users(broker: &Arc<BrokerState>, request: &RemotingCommand) -
     let filter = request.text_or_blank("filter");
     let with_password = is_by_super_user(broker, request);
     let users = broker.metadata.users.all();
-    let users = users.iter().filter(|user| user.username.contains(filter));
-    let users: Vec<UserInfo> = users.map(|user| user.info(with_password)).collect();
-    match users.is_empty() {
-        true => ok(),
-        false => ok_json(&users),
+    let users: Vec<UserInfo> = users
+        .iter()
+        .filter(|user| user.username.contains(filter))
+        .map(|user| user.info(with_password))
+        .collect();
+    if users.is_empty() {
+        ok()
+    } else {
+        ok_json(&users)
     }
 }
 
-/// AUTH_GET_ACL (3009). Without permissions the answer has no body.
+/// AUTH_GET_ACL (3009). Without permissions the response has no body.
 pub(super) fn get_acl(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let name = name_of(request.text("subject")?).map_err(wrong)?;
-    let account = broker.metadata.users.find(name);
-    let account = account.ok_or_else(|| wrong(format!("the user {name} does not exist")))?;
+    let account = broker
+        .metadata
+        .users
+        .find(name)
+        .ok_or_else(|| wrong(format!("the user {name} does not exist")))?;
     account.user.acl("").map_or_else(ok, |acl| ok_json(&acl))
 }
 
@@ -245,18 +251,20 @@ pub(super) fn list_acls(broker: &Arc<BrokerState>, request: &RemotingCommand) ->
     let subject = request.text_or_blank("subjectFilter");
     let resource = request.text_or_blank("resourceFilter");
     let users = broker.metadata.users.all();
-    let acls = users.iter().filter_map(|user| user.acl(resource));
-    let acls: Vec<AclInfo> = acls
+    let acls: Vec<AclInfo> = users
+        .iter()
+        .filter_map(|user| user.acl(resource))
         .filter(|acl| acl.subject.as_ref().is_some_and(|s| s.contains(subject)))
         .collect();
-    match acls.is_empty() {
-        true => ok(),
-        false => ok_json(&acls),
+    if acls.is_empty() {
+        ok()
+    } else {
+        ok_json(&acls)
     }
 }
 
 /// All users with passwords and permissions, in parts that fit into a frame. The slave needs a super user for this
-/// (`innerClientAuthenticationCredentials`). The answer has no body if the slave knows this version.
+/// (`innerClientAuthenticationCredentials`). The response has no body if the slave knows this version.
 pub(super) fn all_for_slaves(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -271,9 +279,9 @@ pub(super) fn all_for_slaves(
     }
     let after = request.text_or_blank(slave::USERS_AFTER);
     let (part, last) = users.page_after(after, USER_PAGE_BYTES);
-    let answer = ok_json(&part)?;
+    let response = ok_json(&part)?;
     Ok(match last {
-        Some(last) => answer.with_ext(slave::USERS_AFTER, last),
-        None => answer,
+        Some(last) => response.with_ext(slave::USERS_AFTER, last),
+        None => response,
     })
 }

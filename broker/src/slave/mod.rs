@@ -32,16 +32,16 @@ use crate::topic::{TRANS_HALF_TOPIC, check_attributes};
 use crate::users::UserTable;
 
 /// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind this one, because all
-/// offsets together may not fit into one frame. The answer says where to continue.
+/// offsets together may not fit into one frame. The response says where to continue.
 pub(crate) const OFFSETS_AFTER: &str = "offsetsAfter";
 
-/// A field of the answer to request 45 that upstream does not know: all messages that count as delivered lie below this
+/// A field of the response to request 45 that upstream does not know: all messages that count as delivered lie below this
 /// position of the log.
 pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
 
 /// Asks one of our masters for its users, with a code that upstream does not use.
 pub(crate) const ALL_USERS: i32 = 21_004;
-/// Fields of this request: the version that the slave has, and the name behind which the answer begins.
+/// Fields of this request: the version that the slave has, and the name behind which the response begins.
 pub(crate) const KNOWN_VERSION: &str = "knownVersion";
 pub(crate) const USERS_AFTER: &str = "usersAfter";
 
@@ -87,7 +87,7 @@ struct SlaveSynchronizer {
     client: RemotingClient,
     /// Address for requests to the master.
     master: String,
-    /// The consumer offsets of the master's last answer; empty after the master was away.
+    /// The consumer offsets of the master's last response; empty after the master was away.
     seen: Option<OffsetTable>,
     /// Offsets of delayed messages that cannot be used yet, and the position that the log must reach.
     delays: Option<(u64, DelayOffsetSerializeWrapper)>,
@@ -225,7 +225,7 @@ impl SlaveSynchronizer {
     }
 
     async fn unknown_topics(&mut self, master: &str) -> Result<(), String> {
-        // Topics that become unknown while the answer is on its way need another request.
+        // Topics that become unknown while the response is on its way need another request.
         let unknown = std::mem::take(&mut *self.broker.copies.unknown.lock());
         self.may_copy(master).await?;
         self.topics(master).await?;
@@ -352,7 +352,7 @@ impl SlaveSynchronizer {
                 self.delays = None;
                 self.broker.schedule.sync_from_master(told.1);
             }
-            // Under load this log is always slightly behind, so an older answer is kept until it can be used.
+            // Under load this log is always slightly behind, so an older response is kept until it can be used.
             told => self.delays = self.delays.take().or(told),
         }
         if let Some(heard) = fetch_timer_progress(&self.broker, &self.client, master, true).await {
@@ -395,9 +395,9 @@ async fn push_commits_to_master(
             .with_ext("topic", &topic)
             .with_ext("queueId", queue_id.to_string())
             .with_ext("commitOffset", offset.to_string());
-        let answer = client.invoke(master, request, CALL_TIMEOUT).await;
-        let answer = answer.map_err(|e| e.to_string())?;
-        if answer.code == response_code::SUCCESS {
+        let response = client.invoke(master, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        if response.code == response_code::SUCCESS {
             tracing::info!(
                 group,
                 topic,
@@ -405,7 +405,7 @@ async fn push_commits_to_master(
                 offset,
                 "sent the master an offset that was committed to this slave"
             );
-            // The master's next answer then contains nothing new for this queue, and does not overwrite later commits
+            // The master's next response then contains nothing new for this queue, and does not overwrite later commits
             // to this slave.
             let queues = seen.entry(format!("{topic}@{group}")).or_default();
             queues.insert(queue_id, offset);
@@ -413,7 +413,7 @@ async fn push_commits_to_master(
             tracing::debug!(
                 group,
                 topic,
-                code = answer.code,
+                code = response.code,
                 "the master refused an offset"
             );
         }
@@ -458,11 +458,11 @@ async fn fetch_progress(
             }
         });
     }
-    let mut answers = Vec::new();
-    while let Some(answer) = asked.join_next().await {
-        answers.extend(answer.ok());
+    let mut responses = Vec::new();
+    while let Some(response) = asked.join_next().await {
+        responses.extend(response.ok());
     }
-    answers
+    responses
 }
 
 /// Copies the offsets of consumers and delay levels and the progress of timers from the slaves, before the master
@@ -473,13 +473,13 @@ pub(crate) async fn recover_offsets(
     slaves: &[String],
 ) {
     let mut tables = Vec::new();
-    for answer in fetch_progress(broker, client, slaves).await {
+    for response in fetch_progress(broker, client, slaves).await {
         let SlaveProgress {
             slave,
             offsets,
             delays,
             timers,
-        } = answer;
+        } = response;
         if let Some(timers) = timers {
             broker.timers.apply_peer_progress(timers);
         }
@@ -526,14 +526,14 @@ pub(crate) async fn merge_slave_progress(
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    for answer in fetch_progress(broker, client, slaves).await {
-        if let Some(timers) = answer.timers {
+    for response in fetch_progress(broker, client, slaves).await {
+        if let Some(timers) = response.timers {
             broker.timers.apply_peer_progress(timers);
         }
-        if let Ok(Some((_, delays))) = answer.delays {
+        if let Ok(Some((_, delays))) = response.delays {
             broker.schedule.recover_from_slave(delays);
         }
-        let Ok(offsets) = answer.offsets else {
+        let Ok(offsets) = response.offsets else {
             continue;
         };
         // Only these offsets may be newer than those of this slave.
@@ -613,13 +613,13 @@ async fn ask(
     request: RemotingCommand,
 ) -> Result<RemotingCommand, String> {
     let code = request.code;
-    let answer = client.invoke(address, request, CALL_TIMEOUT).await;
-    let answer = answer.map_err(|e| e.to_string())?;
-    match answer.code {
-        response_code::SUCCESS => Ok(answer),
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    match response.code {
+        response_code::SUCCESS => Ok(response),
         other => Err(format!(
             "request {code} was answered {other} {}",
-            answer.remark.unwrap_or_default()
+            response.remark.unwrap_or_default()
         )),
     }
 }
@@ -633,8 +633,8 @@ async fn offsets_of(
     loop {
         let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
             .with_ext(OFFSETS_AFTER, after.as_str());
-        let answer = ask(client, address, request).await?;
-        let part: ConsumerOffsetSerializeWrapper = read(&answer)?;
+        let response = ask(client, address, request).await?;
+        let part: ConsumerOffsetSerializeWrapper = read(&response)?;
         // The version of the first part counts: later parts may contain newer rows, but never older ones.
         all.data_version = all.data_version.or(part.data_version);
         all.offset_table.extend(part.offset_table);
@@ -643,7 +643,7 @@ async fn offsets_of(
                 .get_or_insert_default()
                 .extend(commits);
         }
-        match answer.ext(OFFSETS_AFTER) {
+        match response.ext(OFFSETS_AFTER) {
             Some(last) if *last > *after => after = last.to_owned(),
             _ => return Ok(all),
         }
@@ -656,13 +656,13 @@ async fn delays_of(
 ) -> Result<Option<(u64, DelayOffsetSerializeWrapper)>, String> {
     let request =
         RemotingCommand::request(request_code::GET_ALL_DELAY_OFFSET).with_ext(DELIVERED_BELOW, "");
-    let answer = ask(client, address, request).await?;
-    // The answer may be empty if the master has never delayed a message.
-    if answer.body.is_empty() {
+    let response = ask(client, address, request).await?;
+    // The response may be empty if the master has never delayed a message.
+    if response.body.is_empty() {
         return Ok(None);
     }
-    let below = answer.ext(DELIVERED_BELOW).and_then(|at| at.parse().ok());
-    Ok(Some((below.unwrap_or(0), read(&answer)?)))
+    let below = response.ext(DELIVERED_BELOW).and_then(|at| at.parse().ok());
+    Ok(Some((below.unwrap_or(0), read(&response)?)))
 }
 
 /// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request, and timers may be
@@ -674,8 +674,8 @@ async fn fetch_timer_progress(
     is_master: bool,
 ) -> Option<PeerTimerProgress> {
     let request = RemotingCommand::request(request_code::GET_TIMER_CHECK_POINT);
-    let answer = ask(client, address, request).await.ok()?;
-    PeerTimerProgress::decode(&answer.body, broker.store.written(), is_master)
+    let response = ask(client, address, request).await.ok()?;
+    PeerTimerProgress::decode(&response.body, broker.store.written(), is_master)
 }
 
 /// What a broker answers when it is asked for its users.
@@ -705,26 +705,28 @@ async fn fetch_users(
         let request = RemotingCommand::request(ALL_USERS)
             .with_ext(KNOWN_VERSION, known.as_deref().unwrap_or_default())
             .with_ext(USERS_AFTER, after.as_str());
-        let answer = client.invoke(address, request, CALL_TIMEOUT).await;
-        let answer = answer.map_err(|e| e.to_string())?;
-        match answer.code {
-            response_code::SUCCESS if answer.body.is_empty() => return Ok(UserSyncResponse::Same),
+        let response = client.invoke(address, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        match response.code {
+            response_code::SUCCESS if response.body.is_empty() => {
+                return Ok(UserSyncResponse::Same);
+            }
             response_code::SUCCESS => {}
             // A stock broker has its users for itself.
             response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(UserSyncResponse::Same),
             _ => {
                 return Ok(UserSyncResponse::Withheld(
-                    answer.remark.unwrap_or_default(),
+                    response.remark.unwrap_or_default(),
                 ));
             }
         }
-        let part: UserTable = read(&answer)?;
+        let part: UserTable = read(&response)?;
         if !after.is_empty() && part.data_version != table.data_version {
             return Err("the users changed while they were copied".to_owned());
         }
         table.data_version = part.data_version;
         table.users.extend(part.users);
-        match answer.ext(USERS_AFTER) {
+        match response.ext(USERS_AFTER) {
             Some(last) if *last > *after => after = last.to_owned(),
             _ => return Ok(UserSyncResponse::Table(table)),
         }
@@ -737,14 +739,15 @@ async fn fetch_request_modes(
     address: &str,
 ) -> Result<Option<MessageRequestModeSerializeWrapper>, String> {
     let request = RemotingCommand::request(request_code::GET_ALL_MESSAGE_REQUEST_MODE);
-    let answer = client.invoke(address, request, CALL_TIMEOUT).await;
-    let answer = answer.map_err(|e| e.to_string())?;
-    match answer.code == response_code::SUCCESS && !answer.body.is_empty() {
-        true => read(&answer).map(Some),
-        false => Ok(None),
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    if response.code == response_code::SUCCESS && !response.body.is_empty() {
+        read(&response).map(Some)
+    } else {
+        Ok(None)
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(answer: &RemotingCommand) -> Result<T, String> {
-    json::from_slice(&answer.body).map_err(|e| format!("an answer that cannot be read: {e}"))
+fn read<T: serde::de::DeserializeOwned>(response: &RemotingCommand) -> Result<T, String> {
+    json::from_slice(&response.body).map_err(|e| format!("an answer that cannot be read: {e}"))
 }

@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let begin = Instant::now();
             let store = MessageStore::open(StoreConfig::new(dir), Arc::new(SystemClock))?;
             let opened = begin.elapsed();
-            let figures = store.stats();
+            let stats = store.stats();
             let begin = Instant::now();
             let mut total = 0;
             for (topic, ids) in store.queues() {
@@ -72,8 +72,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             println!(
                 "open {:.3} s, {} records read, {} queues; all queues loaded in {:.3} s: {total} messages",
                 opened.as_secs_f64(),
-                figures.recovered_records,
-                figures.queues,
+                stats.recovered_records,
+                stats.queues,
                 begin.elapsed().as_secs_f64()
             );
             // Ends as if killed.

@@ -221,8 +221,10 @@ impl MessageStore {
                     };
                     let record = place.and_then(|place| StoredRecord::parse(&bytes[place], false));
                     let key = record.as_ref().and_then(|record| record.property("KEYS"));
-                    let entry = record.as_ref().zip(key.as_deref());
-                    let entry = entry.map(|(record, key)| (key, record.body_len == 0));
+                    let entry = record
+                        .as_ref()
+                        .zip(key.as_deref())
+                        .map(|(record, key)| (key, record.body_len == 0));
                     if !visit(next, unit, entry) {
                         return Ok(next);
                     }
@@ -249,9 +251,10 @@ impl MessageStore {
         // The record was accepted before, perhaps with another `maxMessageSize`.
         self.encode(&messages, usize::MAX, &mut encoded)?;
         self.append_encoded(&messages, &mut encoded, || {
-            match copies.iter().all(|(record, _)| self.is_newest(record)) {
-                true => Ok(()),
-                false => Err(PutError::Busy("a record has become newer than its copy")),
+            if copies.iter().all(|(record, _)| self.is_newest(record)) {
+                Ok(())
+            } else {
+                Err(PutError::Busy("a record has become newer than its copy"))
             }
         })
     }

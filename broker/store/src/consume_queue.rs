@@ -2,7 +2,7 @@
 //!
 //! A background thread writes new units to the queue's files. Units stay in memory as long as the records they point to
 //! are in the in-memory tail of the log ([`crate::ring`]). Files are sparse, have a fixed length and are never mapped;
-//! the number of open files is limited. The folders are listed at start, but a queue's files are read only when the
+//! the number of open files is limited. The directories are listed at start, but a queue's files are read only when the
 //! queue is first used.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -51,7 +51,7 @@ const PAGE: usize = 4096;
 const SYNCFS_THRESHOLD: usize = 64;
 
 enum QueueSlot {
-    /// The folder exists, but its files have not been read yet.
+    /// The directory exists, but its files have not been read yet.
     Listed,
     Loaded(Arc<ConsumeQueue>),
 }
@@ -107,7 +107,7 @@ impl ConsumeQueueStore {
                     .file_type()
                     .map_err(|e| StoreError::io("list", dir, e))?
                     .is_dir();
-                // These folders belong to the file system or a desktop. No topic can have such a name.
+                // These directories belong to the file system or a desktop. No topic can have such a name.
                 let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
                 if let (true, Ok(name)) = (is_dir, entry.file_name().into_string())
                     && !is_foreign(&name)
@@ -185,8 +185,9 @@ impl ConsumeQueueStore {
     /// Number of queues that have files. The next start must find as many.
     pub(crate) fn count_on_disk(&self) -> usize {
         let topics = self.topics.read();
-        let slots = topics.values().flat_map(BTreeMap::values);
-        slots
+        topics
+            .values()
+            .flat_map(BTreeMap::values)
             .filter(|slot| match &*slot.read() {
                 QueueSlot::Listed => true,
                 QueueSlot::Loaded(queue) => !queue.inner.lock().files.is_empty(),
@@ -205,8 +206,9 @@ impl ConsumeQueueStore {
     /// Topics that have queues, without those that `leave_out` accepts.
     pub(crate) fn topics_except(&self, leave_out: impl Fn(&str) -> bool) -> Vec<String> {
         let topics = self.topics.read();
-        let names = topics.keys().map(|topic| &**topic);
-        names
+        topics
+            .keys()
+            .map(|topic| &**topic)
             .filter(|topic| !leave_out(topic))
             .map(str::to_owned)
             .collect()
@@ -261,7 +263,7 @@ impl ConsumeQueueStore {
             || matches!(topic, "." | "..")
         {
             return Err(StoreError::Invalid(format!(
-                "topic {topic:?} cannot name a folder"
+                "topic {topic:?} cannot name a directory"
             )));
         }
         if queue_id < 0 {
@@ -519,7 +521,7 @@ impl ConsumeQueueStore {
         Ok(false)
     }
 
-    /// Removes a topic's queues and their folder.
+    /// Removes a topic's queues and their directory.
     pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         let mut work = self.files.lock();
         let Some(queues) = self.topics.write().remove(topic) else {

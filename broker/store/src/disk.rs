@@ -14,10 +14,10 @@ pub trait Disk: Send + Sync + 'static {
     fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
         crate::platform::drop_page_cache(file, at, len);
     }
-    /// Syncs the whole file system that contains this folder. Returns `None` on systems that cannot do this; then each
+    /// Syncs the whole file system that contains this directory. Returns `None` on systems that cannot do this; then each
     /// file must be synced.
-    fn sync_file_system(&self, folder: &File) -> Option<io::Result<()>> {
-        crate::platform::sync_file_system(folder)
+    fn sync_file_system(&self, directory: &File) -> Option<io::Result<()>> {
+        crate::platform::sync_file_system(directory)
     }
     /// Usage of the file system that contains `path`; zeros if it cannot be determined.
     fn usage(&self, path: &Path) -> DiskUsage {

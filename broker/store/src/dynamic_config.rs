@@ -32,8 +32,11 @@ impl DynamicConfig {
     }
 
     fn update(&self, config: &StoreConfig) {
-        let hours = config.delete_when.iter().filter(|hour| **hour < 24);
-        let hours = hours.fold(0, |bits, hour| bits | 1 << hour);
+        let hours = config
+            .delete_when
+            .iter()
+            .filter(|hour| **hour < 24)
+            .fold(0, |bits, hour| bits | 1 << hour);
         self.file_reserved_hours
             .store(config.file_reserved_hours, Relaxed);
         self.delete_when.store(hours, Relaxed);

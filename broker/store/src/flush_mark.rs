@@ -85,7 +85,7 @@ pub(crate) struct FlushMarkFile {
 }
 
 impl FlushMarkFile {
-    /// Opens the file in this folder and returns what it says. Call [`FlushMarkFile::begin`] before writing to the log.
+    /// Opens the file in this directory and returns what it says. Call [`FlushMarkFile::begin`] before writing to the log.
     pub(crate) fn open(root: &Path) -> Result<(Self, Option<FlushMarkState>), StoreError> {
         let path = root.join(FILE);
         let file = OpenOptions::new()
@@ -154,9 +154,9 @@ impl FlushMarkFile {
     }
 }
 
-/// Removes all files below this folder from the page cache, so that they are read from disk again.
-pub(crate) fn drop_dir_page_cache(folder: &Path, disk: &dyn Disk) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
+/// Removes all files below this directory from the page cache, so that they are read from disk again.
+pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),

@@ -28,7 +28,7 @@ pub(crate) fn check_supported_format(root: &Path) -> Result<(), StoreError> {
     if popped.join("CURRENT").exists() {
         return Err(StoreError::Unsupported(format!(
             "{} says which messages consumers have popped (popConsumerKVServiceInit=true), and this broker does not read it: \
-             stop the consumers that pop, let the store's own broker run until their time for these messages is over, and remove the folder",
+             stop the consumers that pop, let the store's own broker run until their time for these messages is over, and remove the directory",
             popped.display()
         )));
     }
@@ -64,8 +64,8 @@ pub(crate) fn check_supported_format(root: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Refuses a folder that was used with the other value of `enableDLegerCommitLog`. The two modes keep their logs in
-/// different folders, so the old messages would silently be missing.
+/// Refuses a directory that was used with the other value of `enableDLegerCommitLog`. The two modes keep their logs in
+/// different directories, so the old messages would silently be missing.
 pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError> {
     let io = |path: &Path, e| StoreError::io("list", path, e);
     if config.frames.is_some() {
@@ -76,7 +76,7 @@ pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError>
         {
             return Err(StoreError::Unsupported(format!(
                 "{} contains the log of a broker without enableDLegerCommitLog, which a dledger group cannot use: \
-                 use a new folder for the group and let the consumers drain the old broker",
+                 use a new directory for the group and let the consumers drain the old broker",
                 plain.display()
             )));
         }

@@ -231,7 +231,7 @@ pub fn checkpoint(bytes: &[u8]) {
     assert_eq!((read, own), (checkpoint, Some(offsets)));
 }
 
-/// Creates a temporary folder, in memory if possible, because a fuzzer creates thousands per second.
+/// Creates a temporary directory, in memory if possible, because a fuzzer creates thousands per second.
 fn temp_dir() -> tempfile::TempDir {
     let shared = Path::new("/dev/shm");
     let made = if shared.is_dir() {
@@ -269,8 +269,10 @@ mod tests {
 
     /// Number of random inputs; few by default. `PROPTEST_CASES` sets another number.
     fn cases() -> u32 {
-        let set = std::env::var("PROPTEST_CASES").ok();
-        set.and_then(|n| n.parse().ok()).unwrap_or(100)
+        std::env::var("PROPTEST_CASES")
+            .ok()
+            .and_then(|n| n.parse().ok())
+            .unwrap_or(100)
     }
 
     proptest! {

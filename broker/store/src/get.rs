@@ -78,10 +78,10 @@ pub enum GetMessageOutcome {
 /// message if that is more.
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 /// With a filter by properties, one read looks at this many messages, and at this many bytes. That is a few milliseconds'
-/// work on a thread that may block; a consumer of rare messages needs few answers then.
+/// work on a thread that may block; a consumer of rare messages needs few responses then.
 const MAX_FILTER_MESSAGES: usize = 64_000;
 const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
-/// The same on a thread that must not block. If this is not enough for a full answer, the other thread begins anew.
+/// The same on a thread that must not block. If this is not enough for a full response, the other thread begins anew.
 const QUICK_FILTER_MESSAGES: usize = 500;
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
 /// Units looked at in one go.
@@ -231,9 +231,10 @@ impl MessageStore {
         let limits = TransferLimits::new(&self.live, request);
         let by_properties = matches!(request.filter, MessageFilter::Properties(_));
         let is_quick = by_properties && cold.is_none();
-        let (max_filter_messages, max_filter_bytes) = match is_quick {
-            true => (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES),
-            false => (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES),
+        let (max_filter_messages, max_filter_bytes) = if is_quick {
+            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
+        } else {
+            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
         };
         let max_units = if by_properties {
             max_filter_messages
@@ -332,7 +333,7 @@ impl MessageStore {
                             if wanted == Some(false) {
                                 return true;
                             }
-                            // Clients ignore everything behind a damaged record in an answer.
+                            // Clients ignore everything behind a damaged record in a response.
                             let is_sound = record::is_valid(record, phy);
                             if is_sound {
                                 out.extend_from_slice(record);

@@ -772,8 +772,13 @@ impl IndexService {
             {
                 return Ok(found);
             }
-            let sealed = files.sealed.iter().rev();
-            sealed.filter(|f| wanted(f)).cloned().collect()
+            files
+                .sealed
+                .iter()
+                .rev()
+                .filter(|f| wanted(f))
+                .cloned()
+                .collect()
         };
         for file in &sealed {
             if !read(file)? {
@@ -849,10 +854,10 @@ impl IndexService {
             let oldest = files.newest_first().last();
             oldest.map_or(0, |oldest| oldest.header.begin_phy_offset as u64)
         };
-        let mut missing = expected
+        expected
             .iter()
-            .filter(|name| *name < newest && !names.contains(name));
-        missing.any(|name| name > oldest || begin > log_min)
+            .filter(|name| *name < newest && !names.contains(name))
+            .any(|name| name > oldest || begin > log_min)
     }
 
     /// Deletes all files before the index is rebuilt from the log, including unreadable ones that `expected` names.
@@ -860,8 +865,11 @@ impl IndexService {
         let mut files = self.files.lock();
         self.pending.lock().clear();
         let IndexFileSet { sealed, active } = std::mem::take(&mut *files);
-        let held = sealed.iter().map(|file| &**file).chain(&active);
-        let held = held.map(|file| file.path.clone());
+        let held = sealed
+            .iter()
+            .map(|file| &**file)
+            .chain(&active)
+            .map(|file| file.path.clone());
         for path in held.chain(expected.iter().map(|name| self.path_of(*name))) {
             match fs::remove_file(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {

@@ -168,9 +168,10 @@ impl LmqDispatch {
             out.extend_from_slice(offset.to_string().as_bytes());
         }
         out.push(2);
-        match out.len() <= MAX_PROPERTIES {
-            true => Ok(()),
-            false => Err(PutError::PropertiesTooLong(out.len())),
+        if out.len() <= MAX_PROPERTIES {
+            Ok(())
+        } else {
+            Err(PutError::PropertiesTooLong(out.len()))
         }
     }
 }

@@ -21,9 +21,9 @@ use crate::segment::{LogSegments, common_size, file_name, numbered_files};
 const READ_ATTEMPTS: usize = 20;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// How the names of the folders begin that contain the log of a member of a dledger group.
+/// How the names of the directories begin that contain the log of a member of a dledger group.
 const MEMBER: &str = "dledger-";
-/// This file in the folder of a dledger log says that the log was restored, and that no member has begun with it yet.
+/// This file in the directory of a dledger log says that the log was restored, and that no member has begun with it yet.
 pub const RESTORED: &str = "restored";
 /// The term of all entries of a restored log. Terms of the new group are higher.
 const RESTORED_TERM: u64 = 1;
@@ -63,7 +63,7 @@ impl ReadOnlyCommitLog {
             (None, [member]) => member.clone(),
             (None, [first, second, ..]) => {
                 return Err(StoreError::Invalid(format!(
-                    "{} and {} are the logs of two members of a dledger group: name the folder of the one to save",
+                    "{} and {} are the logs of two members of a dledger group: name the directory of the one to save",
                     first.display(),
                     second.display()
                 )));
@@ -71,7 +71,7 @@ impl ReadOnlyCommitLog {
         };
         if !dir.is_dir() {
             return Err(StoreError::Invalid(format!(
-                "{} does not exist, so {} is not the folder of a broker's store (storePathRootDir)",
+                "{} does not exist, so {} is not the directory of a broker's store (storePathRootDir)",
                 dir.display(),
                 root.display()
             )));
@@ -94,7 +94,7 @@ impl ReadOnlyCommitLog {
         self.of_group
     }
 
-    /// The folder with the files of the log.
+    /// The directory with the files of the log.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -115,8 +115,11 @@ impl ReadOnlyCommitLog {
         let Some(segment_size) = common_size(&files) else {
             return Ok(LogExtent::default());
         };
-        let bases = files.iter().map(|(base, _)| *base);
-        let bases: Vec<u64> = bases.filter(|base| base % segment_size == 0).collect();
+        let bases: Vec<u64> = files
+            .iter()
+            .map(|(base, _)| *base)
+            .filter(|base| base % segment_size == 0)
+            .collect();
         let Some(&last) = bases.last() else {
             return Ok(LogExtent::default());
         };
@@ -138,16 +141,18 @@ impl ReadOnlyCommitLog {
             match RecoveryOffsets::read(&self.root)? {
                 OffsetsReadResult::Valid(own) => {
                     let synced = noted.unwrap_or(own.synced);
-                    return Ok(match self.of_group {
-                        true => synced.min(own.dispatched.max(committed)),
-                        false => synced,
+                    return Ok(if self.of_group {
+                        synced.min(own.dispatched.max(committed))
+                    } else {
+                        synced
                     });
                 }
                 OffsetsReadResult::Nothing if noted.is_some() => {
                     let synced = noted.unwrap_or(0);
-                    return Ok(match self.of_group {
-                        true => synced.min(committed),
-                        false => synced,
+                    return Ok(if self.of_group {
+                        synced.min(committed)
+                    } else {
+                        synced
                     });
                 }
                 OffsetsReadResult::Nothing | OffsetsReadResult::Outdated => {
@@ -360,12 +365,12 @@ mod tests {
         copy_and_cut("dledger-n0");
     }
 
-    fn copy_and_cut(folder: &str) {
-        let of_group = folder != "commitlog";
+    fn copy_and_cut(directory: &str) {
+        let of_group = directory != "commitlog";
         let dir = tempfile::tempdir().unwrap();
         let mut config = StoreConfig::new(dir.path().join("store"));
         config.segment_size = 4096;
-        config.commit_log_path = Some(config.root.join(folder));
+        config.commit_log_path = Some(config.root.join(directory));
         config.frames = of_group.then(RaftLogConfig::default);
         config.flush = FlushDiskType::SyncFlush;
         config.disk_space_warning_level_ratio = 100;
@@ -403,7 +408,7 @@ mod tests {
         }
         let extent = files.extent(ends[60]).unwrap();
         assert_eq!((extent.segment_size, &extent.range), (4096, &(0..ends[60])));
-        let copy = dir.path().join("copy").join(folder);
+        let copy = dir.path().join("copy").join(directory);
         for until in [45, 44, 20, 0] {
             fs::create_dir_all(&copy).unwrap();
             for base in (0..ends[60]).step_by(4096) {
@@ -411,9 +416,10 @@ mod tests {
                 fs::write(copy.join(file_name(base)), bytes).unwrap();
             }
             let until_ms = Some(until * 1_000 + 999);
-            let end = match of_group {
-                true => init_dledger_group(&copy, 4096, ends[60], until_ms, 0),
-                false => truncate_log(&copy, 4096, ends[60], until_ms),
+            let end = if of_group {
+                init_dledger_group(&copy, 4096, ends[60], until_ms, 0)
+            } else {
+                truncate_log(&copy, 4096, ends[60], until_ms)
             };
             let end = end.unwrap();
             // The next message may begin behind padding.

@@ -80,14 +80,14 @@ pub(crate) fn set_read_ahead(file: &File, enabled: bool) {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn set_read_ahead(_file: &File, _enabled: bool) {}
 
-/// Syncs the whole file system that contains this folder. Returns `None` on systems that cannot do this; then each file
+/// Syncs the whole file system that contains this directory. Returns `None` on systems that cannot do this; then each file
 /// must be synced.
 #[cfg(target_os = "linux")]
-pub(crate) fn sync_file_system(folder: &File) -> Option<std::io::Result<()>> {
-    Some(rustix::fs::syncfs(folder).map_err(Into::into))
+pub(crate) fn sync_file_system(directory: &File) -> Option<std::io::Result<()>> {
+    Some(rustix::fs::syncfs(directory).map_err(Into::into))
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn sync_file_system(_folder: &File) -> Option<std::io::Result<()>> {
+pub(crate) fn sync_file_system(_directory: &File) -> Option<std::io::Result<()>> {
     None
 }

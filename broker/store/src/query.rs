@@ -56,18 +56,17 @@ impl MessageStore {
                 let place = from..from + size as usize;
                 let whole = read && record::is_valid(&out[place.clone()], at);
                 // A damaged or missing record must not affect the others.
-                found.push(match whole {
-                    true => Some(place),
-                    false => {
-                        let record = self.record_at(at);
-                        let sound =
-                            record.filter(|r| r.len() == size as usize && record::is_valid(r, at));
-                        sound.map(|record| {
+                found.push(if whole {
+                    Some(place)
+                } else {
+                    let record = self.record_at(at);
+                    record
+                        .filter(|r| r.len() == size as usize && record::is_valid(r, at))
+                        .map(|record| {
                             let from = out.len();
                             out.extend_from_slice(&record);
                             from..out.len()
                         })
-                    }
                 });
             }
             rest = &rest[count..];

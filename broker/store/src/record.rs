@@ -380,8 +380,8 @@ impl<'a> StoredRecord<'a> {
         if queue_id != 0 || !lmq::is_light_queue(topic) {
             return None;
         }
-        let places = lmq::lmq_offsets(self).into_iter();
-        places
+        lmq::lmq_offsets(self)
+            .into_iter()
             .filter(|(name, _)| name == topic)
             .map(|(_, offset)| offset)
             .next()

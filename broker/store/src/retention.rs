@@ -131,9 +131,10 @@ impl MessageStore {
             let Ok(modified) = modified_ms(&segment.path) else {
                 continue;
             };
-            let has_old_time = match step > 0 {
-                true => modified <= now.saturating_sub(step),
-                false => modified > now,
+            let has_old_time = if step > 0 {
+                modified <= now.saturating_sub(step)
+            } else {
+                modified > now
             };
             if !has_old_time {
                 continue;

@@ -29,7 +29,7 @@ pub(crate) struct LogSegment {
     pub(crate) size: u64,
     pub(crate) path: PathBuf,
     pub(crate) file: File,
-    /// The file's name in the folder is synced to disk.
+    /// The file's name in the directory is synced to disk.
     pub(crate) entry_synced: AtomicBool,
     /// The file is missing, and this is a placeholder.
     pub(crate) is_missing: bool,
@@ -53,7 +53,7 @@ pub(crate) fn file_name(base: u64) -> String {
     format!("{base:020}")
 }
 
-/// Start positions of the files that are named by their position, sorted. Other files and folders are ignored.
+/// Start positions of the files that are named by their position, sorted. Other files and directories are ignored.
 pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
     let mut bases = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -241,7 +241,7 @@ impl LogSegments {
             if is_member {
                 return Err(StoreError::Damaged(format!(
                     "the log file {path} of this member of a dledger group {lost}: put it back, or empty this member's store \
-                     folder, so that it copies everything from its leader"
+                     directory, so that it copies everything from its leader"
                 )));
             }
             tracing::error!(
@@ -335,7 +335,7 @@ impl LogSegments {
         }
     }
 
-    /// Syncs the folder, so that this file's name is on disk.
+    /// Syncs the directory, so that this file's name is on disk.
     fn sync_entry(&self, segment: &LogSegment) -> io::Result<()> {
         if segment.entry_synced.load(Ordering::Acquire) {
             return Ok(());

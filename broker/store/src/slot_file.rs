@@ -28,8 +28,8 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn sync_parent_dir(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|p| !p.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    let directory = path.parent().filter(|p| !p.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// | magic 8 | number 8 | length of the content 4 | CRC of all of this and the content 4 | content |
@@ -85,8 +85,9 @@ fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
 /// Finds the valid slot of a file: its index, its number and its content.
 fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
     let (first, second) = bytes.split_at(bytes.len() / 2);
-    let slots = [first, second].into_iter().enumerate();
-    slots
+    [first, second]
+        .into_iter()
+        .enumerate()
         .filter_map(|(at, slot)| decode(slot).map(|(number, content)| (at, number, content)))
         .max_by_key(|(_, number, _)| *number)
 }
@@ -152,9 +153,10 @@ impl SlotFile {
             Err(e) if e.kind() == io::ErrorKind::StorageFull && self.open.is_none() => {
                 self.open = Self::open(&self.path)?;
                 let fits = |slots: &OpenSlotFile| HEAD + content.len() <= slots.len;
-                match self.open.as_ref().is_some_and(fits) {
-                    true => self.save_in_place(content),
-                    false => Err(e),
+                if self.open.as_ref().is_some_and(fits) {
+                    self.save_in_place(content)
+                } else {
+                    Err(e)
                 }
             }
             Err(e) => Err(e),

@@ -3,7 +3,7 @@
 //! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory [`LogRing`], under a short lock.
 //! [`MessageStore::drive`] writes the ring's new content to the log, for all threads at once; if another thread is already
 //! writing, it returns immediately. After writing, the messages are added to queues and index, and only then are the
-//! listeners called. So a producer that has its answer can also find its message.
+//! listeners called. So a producer that has its response can also find its message.
 //!
 //! Background threads sync the files and delete old ones. [`Watermarks`] explains how far each step has come.
 
@@ -291,7 +291,7 @@ struct CheckpointState {
 }
 
 impl MessageStore {
-    /// Opens a store: locks its folder, refuses unsupported kinds, recovers the content and starts the background
+    /// Opens a store: locks its directory, refuses unsupported kinds, recovers the content and starts the background
     /// threads.
     pub fn open(
         config: StoreConfig,
@@ -317,9 +317,9 @@ impl MessageStore {
         if failed {
             // Remove unsynced content from the page cache. Queues and index are then repaired from what is on disk, as
             // after a power cut.
-            for folder in [root.join("consumequeue"), index_dir(&root)] {
-                crate::flush_mark::drop_dir_page_cache(&folder, &*disk)
-                    .map_err(|e| StoreError::io("read", folder, e))?;
+            for directory in [root.join("consumequeue"), index_dir(&root)] {
+                crate::flush_mark::drop_dir_page_cache(&directory, &*disk)
+                    .map_err(|e| StoreError::io("read", directory, e))?;
             }
         }
         let log = Arc::new(LogSegments::open(
@@ -359,7 +359,7 @@ impl MessageStore {
             tracing::error!(
                 reached = own.dispatched,
                 ends = log.last_end(),
-                folder = %log.dir().display(),
+                directory = %log.dir().display(),
                 "the last files of the commit log are missing, with their messages"
             );
         }

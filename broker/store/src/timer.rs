@@ -223,7 +223,7 @@ pub struct TimerIndex {
 }
 
 impl TimerIndex {
-    /// Opens the folder. Messages that are due before `from_ms` are already delivered.
+    /// Opens the directory. Messages that are due before `from_ms` are already delivered.
     pub fn open(dir: PathBuf, from_ms: i64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let mut index = Self {
@@ -332,8 +332,12 @@ impl TimerIndex {
 
     /// Syncs all added units to disk.
     pub fn sync(&mut self) -> io::Result<()> {
-        let dirty = self.spans.iter().filter(|(_, span)| span.is_dirty);
-        let dirty: Vec<i64> = dirty.map(|(begin, _)| *begin).collect();
+        let dirty: Vec<i64> = self
+            .spans
+            .iter()
+            .filter(|(_, span)| span.is_dirty)
+            .map(|(begin, _)| *begin)
+            .collect();
         for begin in &dirty {
             File::open(self.path(*begin))?.sync_data()?;
         }
@@ -501,7 +505,7 @@ fn sort_and_dedup(mut units: Vec<TimerUnit>) -> Vec<TimerUnit> {
     kept
 }
 
-/// The folder of the index in a store.
+/// The directory of the index in a store.
 pub fn timer_dir(root: &Path) -> PathBuf {
     root.join("timers")
 }

@@ -79,7 +79,7 @@ fn config(root: &Path) -> StoreConfig {
 /// The messages that were sent, in order. A message counts as acknowledged if it was written before `drive` returned.
 struct TestProducer {
     acknowledged: Vec<Vec<u8>>,
-    /// Messages that were appended while the disk was full. The producer has no answer for them yet.
+    /// Messages that were appended while the disk was full. The producer has no response for them yet.
     waiting: Vec<(u64, Vec<u8>)>,
 }
 

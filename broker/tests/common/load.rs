@@ -15,7 +15,7 @@ use super::until;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
-/// A call without an answer after this time counts as lost.
+/// A call without a response after this time counts as lost.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(4);
 /// Pause of a sender after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -24,7 +24,7 @@ const BATCH: i32 = 32;
 
 /// Queue id and queue offset.
 pub(crate) type QueuePosition = (i32, i64);
-/// The bodies of acknowledged messages, each with the queue and offset from its answer.
+/// The bodies of acknowledged messages, each with the queue and offset from its response.
 pub(crate) type AcknowledgedMessages = BTreeMap<String, QueuePosition>;
 /// Bodies that were found, by place.
 pub(crate) type FoundMessages = BTreeMap<QueuePosition, String>;
@@ -43,10 +43,11 @@ pub(crate) fn message(body: &str) -> RemotingCommand {
         .with_body(body.as_bytes().to_vec())
 }
 
-/// The place of the message according to this answer; `None` if it was not acknowledged.
-pub(crate) fn place(answer: &RemotingCommand) -> Option<QueuePosition> {
-    let field = |name: &str| answer.ext(name).unwrap().parse::<i64>().unwrap();
-    (answer.code == response_code::SUCCESS).then(|| (field("queueId") as i32, field("queueOffset")))
+/// The place of the message according to this response; `None` if it was not acknowledged.
+pub(crate) fn place(response: &RemotingCommand) -> Option<QueuePosition> {
+    let field = |name: &str| response.ext(name).unwrap().parse::<i64>().unwrap();
+    (response.code == response_code::SUCCESS)
+        .then(|| (field("queueId") as i32, field("queueOffset")))
 }
 
 #[derive(Default)]
@@ -113,8 +114,8 @@ async fn send_on(addresses: Vec<String>, sender: u64, seen: Arc<LoadState>) {
         }
         let body = format!("{sender}-{n} {}", "x".repeat(200));
         let to = seen.to.load(Ordering::Relaxed);
-        let answer = client.invoke(&addresses[to], message(&body), CALL_LIMIT);
-        if let Some(place) = answer.await.ok().as_ref().and_then(place) {
+        let response = client.invoke(&addresses[to], message(&body), CALL_LIMIT);
+        if let Some(place) = response.await.ok().as_ref().and_then(place) {
             let before = seen.acknowledged.lock().unwrap().insert(body, place);
             assert_eq!(before, None);
             seen.count.fetch_add(1, Ordering::Relaxed);

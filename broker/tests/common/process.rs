@@ -83,7 +83,7 @@ impl Drop for BrokerProcess {
 
 /// Below the ports that the system gives to outgoing connections, so that a restarted broker finds its ports free.
 const PORTS: std::ops::Range<u32> = 20_000..32_000;
-/// A broker needs its main port, the fast port two below it, and the port above it.
+/// A broker needs its main port, the VIP channel port two below it, and the port above it.
 const PORTS_A_BROKER: u32 = 5;
 
 /// Free ports whose neighbours are free, too. Each port is returned only once in this process.

@@ -37,8 +37,13 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
             .with_ext("topic", STATE)
             .with_ext("queueId", "0")
             .with_ext("properties", properties);
-        let answer = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
         expected.insert(key, value);
     }
     for node in &cluster.nodes {
@@ -52,8 +57,8 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     let body = "x".repeat(60_000);
     until("the old files to go on all members", async || {
         for _ in 0..4 {
-            let answer = client.invoke(&address, message(&body), CALL_LIMIT).await;
-            assert_eq!(answer.unwrap().code, response_code::SUCCESS);
+            let response = client.invoke(&address, message(&body), CALL_LIMIT).await;
+            assert_eq!(response.unwrap().code, response_code::SUCCESS);
         }
         let mut deleted = true;
         for node in &cluster.nodes {

@@ -34,8 +34,8 @@ impl DLedgerCluster {
     async fn delays_copied(&self, leader: usize) {
         let table = async |at: usize| {
             let asked = RemotingCommand::request(request_code::GET_ALL_DELAY_OFFSET);
-            let answer = self.admin.call(&self.nodes[at].address, asked).await.ok()?;
-            let body: DelayOffsetSerializeWrapper = json::from_slice(&answer.body).ok()?;
+            let response = self.admin.call(&self.nodes[at].address, asked).await.ok()?;
+            let body: DelayOffsetSerializeWrapper = json::from_slice(&response.body).ok()?;
             Some(body.offset_table)
         };
         until("the others know what was delivered", async || {
@@ -61,8 +61,8 @@ async fn a_message_that_was_sent_back_comes_again_once_though_its_leader_dies_ea
     let address = cluster.nodes[leader].address.clone();
     let mut hard = message("hard");
     hard.ext_fields.insert("queueId".to_owned(), "0".to_owned());
-    let answer = client.invoke(&address, hard, CALL_LIMIT).await.unwrap();
-    assert_eq!(place(&answer), Some((0, 0)), "{:?}", answer.remark);
+    let response = client.invoke(&address, hard, CALL_LIMIT).await.unwrap();
+    assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
     // The group's first heartbeat creates the group and its retry topic.
     let heartbeat = format!(
         r#"{{"clientID":"c","consumerDataSet":[{{"groupName":"{GROUP}"}}],"producerDataSet":[]}}"#

@@ -77,9 +77,10 @@ async fn group(
     dir: &std::path::Path,
     leads: bool,
 ) -> (DLedgerCluster, Arc<FaultyDisk>, Arc<Broker>) {
-    let preferred = match leads {
-        true => "preferredLeaderId=n0\n",
-        false => "preferredLeaderId=n1\n",
+    let preferred = if leads {
+        "preferredLeaderId=n0\n"
+    } else {
+        "preferredLeaderId=n1\n"
     };
     let mut cluster = DLedgerCluster::prepare(dir, 3, "SYNC_FLUSH", preferred).await;
     let disk = Arc::new(FaultyDisk::default());

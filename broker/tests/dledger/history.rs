@@ -39,7 +39,7 @@ enum SendOutcome {
 struct RecordedSend {
     body: String,
     to: usize,
-    /// The member's session when the send began, if the answer came in the same session.
+    /// The member's session when the send began, if the response came in the same session.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
@@ -164,15 +164,15 @@ async fn send_on(
         let body = format!("{sender}-{n} {}", "x".repeat(200));
         let to = only.unwrap_or_else(|| recorded.to.load(Ordering::Relaxed));
         let (began, life) = (Instant::now(), recorded.life(to));
-        let answer = client
+        let response = client
             .invoke(&members[to], message(&body), CALL_LIMIT)
             .await;
         let ended = Instant::now();
-        let fate = match &answer {
-            Ok(answer) if answer.code == response_code::SERVICE_NOT_AVAILABLE => {
+        let fate = match &response {
+            Ok(response) if response.code == response_code::SERVICE_NOT_AVAILABLE => {
                 SendOutcome::Refused
             }
-            Ok(answer) => place(answer).map_or(SendOutcome::Unknown, SendOutcome::Acknowledged),
+            Ok(response) => place(response).map_or(SendOutcome::Unknown, SendOutcome::Acknowledged),
             Err(_) => SendOutcome::Unknown,
         };
         recorded.sends.lock().unwrap().push(RecordedSend {

@@ -89,15 +89,20 @@ type MetadataRows = BTreeMap<String, i32>;
 async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
     let topics = admin.topic_configs(address).await.ok()?;
     let groups = admin.subscription_groups(address).await.ok()?;
-    let topics = topics.topic_config_table.into_iter();
-    let topics = topics.map(|(name, t)| (name, t.write_queue_nums));
-    let groups = groups.subscription_group_table.into_iter();
-    let groups = groups.map(|(name, g)| (name, g.retry_max_times));
+    let topics = topics
+        .topic_config_table
+        .into_iter()
+        .map(|(name, t)| (name, t.write_queue_nums));
+    let groups = groups
+        .subscription_group_table
+        .into_iter()
+        .map(|(name, g)| (name, g.retry_max_times));
     let users = admin.users(address, "").await.ok()?.into_iter();
     let users = users.map(|user| (user.username, 1));
     let ours = |name: &str| {
-        let mut kinds = ["topic-", "group-", "user-"].into_iter();
-        kinds.any(|kind| name.starts_with(kind))
+        ["topic-", "group-", "user-"]
+            .into_iter()
+            .any(|kind| name.starts_with(kind))
     };
     Some(
         topics
@@ -196,7 +201,7 @@ async fn leaders_die_at_once(flush: &str) {
             let done = change.ask(&cluster.admin, &address).await;
             known.note(&change, done.is_ok());
         }
-        // Sends one more change, and kills the leader before the answer.
+        // Sends one more change, and kills the leader before the response.
         let last = MetadataOperation::some(&mut random);
         let client = AdminClient::new(RemotingClient::default(), "");
         let asked = tokio::spawn({
@@ -254,8 +259,8 @@ async fn a_topic_that_a_send_made_outlives_its_leader_with_the_message() {
                 .insert(field.to_owned(), value.to_owned());
         }
         let address = cluster.nodes[leader].address.clone();
-        let answer = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
-        assert_eq!(place(&answer), Some((2, 0)), "{:?}", answer.remark);
+        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        assert_eq!(place(&response), Some((2, 0)), "{:?}", response.remark);
         cluster.nodes[leader].kill();
         let next = cluster.taking().await;
         let address = &cluster.nodes[next].address;
@@ -298,10 +303,10 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
     ];
     let asked = Instant::now();
     let admin = &cluster.admin;
-    let answers = at_once(changes.iter().map(|c| c.ask(admin, &address))).await;
+    let responses = at_once(changes.iter().map(|c| c.ask(admin, &address))).await;
     let mut in_doubt = 0;
-    for (answer, change) in answers.into_iter().zip(&changes) {
-        let refused = answer.expect_err("nobody else heard of it");
+    for (response, change) in responses.into_iter().zip(&changes) {
+        let refused = response.expect_err("nobody else heard of it");
         let code = refused.code().unwrap_or_default();
         let unknown =
             code == response_code::SYSTEM_ERROR && refused.to_string().contains("not known");
@@ -347,9 +352,10 @@ async fn at_once<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T
                 *done = Some(value);
             }
         }
-        match done.iter().all(Option::is_some) {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+        if done.iter().all(Option::is_some) {
+            std::task::Poll::Ready(())
+        } else {
+            std::task::Poll::Pending
         }
     })
     .await;
@@ -408,8 +414,9 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     let more = "fileReservedTime=1\ncleanResourceInterval=50\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     cluster.all_sure().await;
-    let before = (0..20).map(|n| TopicConfig::new(format!("topic-{n}"), 2, 6));
-    let before: Vec<TopicConfig> = before.collect();
+    let before: Vec<TopicConfig> = (0..20)
+        .map(|n| TopicConfig::new(format!("topic-{n}"), 2, 6))
+        .collect();
     until("the group creates the topics", async || {
         let leader = cluster.leader(|_| true).await;
         let address = &cluster.nodes[leader].address;
@@ -518,8 +525,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let client = RemotingClient::default();
     for offset in 0..CONSUMED {
         let send = to_queue("1", "Made", "consumed");
-        let answer = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
-        assert_eq!(place(&answer), Some((1, offset)), "{:?}", answer.remark);
+        let response = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
+        assert_eq!(place(&response), Some((1, offset)), "{:?}", response.remark);
     }
     let moved = cluster
         .admin
@@ -543,8 +550,8 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
         for (key, value) in [("queueId", "0"), ("properties", "DELAY\u{1}1\u{2}")] {
             message.ext_fields.insert(key.to_owned(), value.to_owned());
         }
-        let answer = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
-        assert!(place(&answer).is_some(), "{:?}", answer.remark);
+        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        assert!(place(&response).is_some(), "{:?}", response.remark);
     }
     cluster.nodes[leader].kill();
     let new = cluster.leader(|_| true).await;
@@ -597,8 +604,8 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
         make.ask(&cluster.admin, &address).await.unwrap();
         for offset in 0..5 {
             let send = to_queue("0", NAME, &format!("old {round}"));
-            let answer = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
-            assert_eq!(place(&answer), Some((0, offset)), "{:?}", answer.remark);
+            let response = client.invoke(&address, send, CALL_LIMIT).await.unwrap();
+            assert_eq!(place(&response), Some((0, offset)), "{:?}", response.remark);
         }
         cluster
             .admin
@@ -617,11 +624,11 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
         let address = cluster.nodes[next].address.clone();
         make.ask(&cluster.admin, &address).await.unwrap();
         let new = format!("new {round}");
-        let answer = client
+        let response = client
             .invoke(&address, to_queue("0", NAME, &new), CALL_LIMIT)
             .await
             .unwrap();
-        assert_eq!(place(&answer), Some((0, 0)), "{:?}", answer.remark);
+        assert_eq!(place(&response), Some((0, 0)), "{:?}", response.remark);
         if round == 1 {
             cluster.nodes[leader].start();
         }
@@ -655,8 +662,8 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     let client = RemotingClient::default();
     let send = async |offset| {
         let message = to_queue("0", NAME, &format!("{offset}"));
-        let answer = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
-        assert_eq!(place(&answer), Some((0, offset)), "{:?}", answer.remark);
+        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        assert_eq!(place(&response), Some((0, offset)), "{:?}", response.remark);
     };
     let make = MetadataOperation::Topic(NAME.into(), 1);
     make.ask(&cluster.admin, &address).await.unwrap();
@@ -817,7 +824,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
     cluster.end().await;
 }
 
-/// The folder was used by a broker in another mode before.
+/// The directory was used by a broker in another mode before.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_files_said_before_the_first_start_is_known_to_the_whole_group() {
     let dir = tempfile::tempdir().unwrap();

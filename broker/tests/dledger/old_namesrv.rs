@@ -62,14 +62,14 @@ impl RemotingService for OldNameServer {
             }
             _ => {}
         }
-        let answer = RemotingCommand::response(response_code::SUCCESS).reply_to(&request);
+        let response = RemotingCommand::response(response_code::SUCCESS).reply_to(&request);
         if command.code != request_code::REGISTER_BROKER || id == 0 {
-            return answer.encode(out);
+            return response.encode(out);
         }
         let connection = Arc::clone(connection);
         tokio::spawn(async move {
             tokio::time::sleep(SLOW).await;
-            connection.send(&answer);
+            connection.send(&response);
         });
     }
 }
@@ -90,12 +90,13 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
     let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
     for node in &mut cluster.nodes {
         let text = fs::read_to_string(&node.conf).unwrap();
-        let lines = text
-            .lines()
-            .map(|line| match line.starts_with("namesrvAddr=") {
-                true => format!("namesrvAddr={address}\n"),
-                false => format!("{line}\n"),
-            });
+        let lines = text.lines().map(|line| {
+            if line.starts_with("namesrvAddr=") {
+                format!("namesrvAddr={address}\n")
+            } else {
+                format!("{line}\n")
+            }
+        });
         fs::write(&node.conf, lines.collect::<String>()).unwrap();
         node.start();
     }

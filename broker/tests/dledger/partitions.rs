@@ -106,15 +106,15 @@ struct PartitionFixture {
     cluster: DLedgerCluster,
     network: ProxyNetwork,
     history: HistoryRecorder,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl PartitionFixture {
     /// Starts a group in which all members are in sync, with running senders.
     async fn start(flush: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let mut cluster = DLedgerCluster::prepare(folder.path(), MEMBERS, flush, "").await;
-        let network = ProxyNetwork::between(folder.path(), &mut cluster).await;
+        let directory = tempfile::tempdir().unwrap();
+        let mut cluster = DLedgerCluster::prepare(directory.path(), MEMBERS, flush, "").await;
+        let network = ProxyNetwork::between(directory.path(), &mut cluster).await;
         for node in &mut cluster.nodes {
             node.start();
         }
@@ -126,7 +126,7 @@ impl PartitionFixture {
             cluster,
             network,
             history,
-            _folder: folder,
+            _directory: directory,
         }
     }
 
@@ -230,11 +230,11 @@ impl PartitionFixture {
 }
 
 /// The bytes of the log up to this position.
-fn log(folder: &Path, end: u64) -> Vec<u8> {
-    let mut segments: Vec<_> = fs::read_dir(folder)
+fn log(directory: &Path, end: u64) -> Vec<u8> {
+    let mut segments: Vec<_> = fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        // The folder also contains the state file.
+        // The directory also contains the state file.
         .filter(|path| path.file_name().is_some_and(|name| name.len() == 20))
         .collect();
     segments.sort();
@@ -253,10 +253,10 @@ async fn a_leader_that_is_cut_off_steps_down_and_takes_nothing_while_another_lea
     group.history.acknowledged(200).await;
     let client = RemotingClient::default();
     let address = &group.cluster.nodes[old].address;
-    let answer = client
+    let response = client
         .invoke(address, message("too late"), CALL_LIMIT)
         .await;
-    let code = answer.unwrap().code;
+    let code = response.unwrap().code;
     assert_eq!(code, response_code::SERVICE_NOT_AVAILABLE);
     assert_eq!(group.history.acknowledged_by(old, stepped_down), 0);
     assert!(!group.leads(old).await);

@@ -24,7 +24,7 @@ fn pop(poll: &str) -> RemotingCommand {
         .with_ext("initMode", "0")
 }
 
-/// The request for the only message of this answer.
+/// The request for the only message of this response.
 fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand {
     let time = popped.ext("popTime").unwrap();
     let handle = format!("{offset} {time} 600000 0 0 broker-d 0 {offset}");
@@ -45,8 +45,8 @@ async fn a_new_leader_knows_what_consumers_have() {
     let client = RemotingClient::default();
     let address = cluster.nodes[old].address.clone();
     let call = async |address: &str, request| {
-        let answer = client.invoke(address, request, CALL_LIMIT).await;
-        answer.unwrap()
+        let response = client.invoke(address, request, CALL_LIMIT).await;
+        response.unwrap()
     };
     for (offset, body) in (0..).zip(["done", "held", "next"]) {
         let sent = call(&address, message(body).with_ext("queueId", "0")).await;

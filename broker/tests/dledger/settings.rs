@@ -13,9 +13,12 @@ use crate::group::DLedgerCluster;
 fn set(conf: &Path, key: &str, value: &str) {
     let text = fs::read_to_string(conf).unwrap();
     let begin = format!("{key}=");
-    let lines = text.lines().map(|line| match line.starts_with(&begin) {
-        true => format!("{begin}{value}\n"),
-        false => format!("{line}\n"),
+    let lines = text.lines().map(|line| {
+        if line.starts_with(&begin) {
+            format!("{begin}{value}\n")
+        } else {
+            format!("{line}\n")
+        }
     });
     fs::write(conf, lines.collect::<String>()).unwrap();
 }
@@ -41,8 +44,11 @@ async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_l
         .leader(|s| s.members.iter().filter(|m| m.recently_active).count() == 2)
         .await;
     let status = cluster.status(leader).await.unwrap();
-    let modes = status.members.iter().map(|m| m.flush_disk_type.as_str());
-    let modes: Vec<_> = modes.collect();
+    let modes: Vec<_> = status
+        .members
+        .iter()
+        .map(|m| m.flush_disk_type.as_str())
+        .collect();
     assert_eq!(modes, ["SYNC_FLUSH", "ASYNC_FLUSH", "SYNC_FLUSH"]);
     let other = Arc::clone(cluster.nodes[2].here.as_ref().unwrap());
     until("who is left out says why", async || {

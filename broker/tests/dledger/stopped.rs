@@ -38,8 +38,8 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     let address = cluster.nodes[old].address.clone();
     let clients: Vec<RemotingClient> = (0..WAITING).map(|_| RemotingClient::default()).collect();
     for client in &clients {
-        let answer = client.invoke(&address, message("in time"), CALL_LIMIT);
-        assert!(place(&answer.await.unwrap()).is_some());
+        let response = client.invoke(&address, message("in time"), CALL_LIMIT);
+        assert!(place(&response.await.unwrap()).is_some());
     }
     cluster.nodes[old].signal("-STOP");
     until("it is stopped", async || cluster.nodes[old].is_stopped()).await;
@@ -53,8 +53,8 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
     led_by_one_of(&cluster, &others).await;
     load.acknowledged(100).await;
     cluster.nodes[old].signal("-CONT");
-    for answer in late {
-        let acknowledged = answer.await.unwrap().ok().as_ref().and_then(place);
+    for response in late {
+        let acknowledged = response.await.unwrap().ok().as_ref().and_then(place);
         assert_eq!(acknowledged, None);
     }
     until("the one that was stopped follows", async || {
@@ -89,8 +89,8 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
         .await;
     load.acknowledged(100).await;
     let connected = RemotingClient::default();
-    let answer = connected.invoke(&cluster.nodes[0].address, message("kept open"), CALL_LIMIT);
-    assert!(place(&answer.await.unwrap()).is_some());
+    let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), CALL_LIMIT);
+    assert!(place(&response.await.unwrap()).is_some());
     cluster.nodes[0].signal("-TERM");
     led_by_one_of(&cluster, &[1, 2]).await;
     until("the one that was told to go has gone", async || {

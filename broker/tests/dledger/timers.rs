@@ -24,8 +24,13 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
         let request = message(body)
             .with_ext("queueId", "0")
             .with_ext("properties", properties);
-        let answer = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = client.invoke(&address, request, CALL_LIMIT).await.unwrap();
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     };
     let delivered = async |at: usize| {
         let address = &cluster.nodes[at].address;

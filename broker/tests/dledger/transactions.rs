@@ -40,10 +40,10 @@ async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     cluster.all_sure().await;
     let old = cluster.taking().await;
     let client = RemotingClient::default();
-    let questions = Arc::new(Mutex::new(Vec::new()));
-    let asked = Arc::clone(&questions);
-    client.set_handler(move |_, question| {
-        asked.lock().push(question);
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let asked = Arc::clone(&requests);
+    client.set_handler(move |_, request| {
+        asked.lock().push(request);
         None
     });
     let address = cluster.nodes[old].address.clone();
@@ -64,19 +64,19 @@ async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     let address = cluster.nodes[new].address.clone();
     let again = client.invoke(&address, committed, CALL_LIMIT).await;
     assert_eq!(again.unwrap().code, response_code::SUCCESS);
-    questions.lock().clear();
+    requests.lock().clear();
     let heartbeat =
         r#"{"clientID":"p","consumerDataSet":[],"producerDataSet":[{"groupName":"P"}]}"#;
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT).with_body(heartbeat);
     let joined = client.invoke(&address, heartbeat, CALL_LIMIT).await;
     assert_eq!(joined.unwrap().code, response_code::SUCCESS);
-    until("the new leader asks", async || !questions.lock().is_empty()).await;
-    let question = questions.lock()[0].clone();
-    assert_eq!(question.code, request_code::CHECK_TRANSACTION_STATE);
-    assert_eq!(question.ext("msgId"), Some("Uopen"));
-    let field = |name| question.ext(name).unwrap();
-    let answer = commit(field("tranStateTableOffset"), field("commitLogOffset"));
-    let ended = client.invoke(&address, answer, CALL_LIMIT).await;
+    until("the new leader asks", async || !requests.lock().is_empty()).await;
+    let request = requests.lock()[0].clone();
+    assert_eq!(request.code, request_code::CHECK_TRANSACTION_STATE);
+    assert_eq!(request.ext("msgId"), Some("Uopen"));
+    let field = |name| request.ext(name).unwrap();
+    let response = commit(field("tranStateTableOffset"), field("commitLogOffset"));
+    let ended = client.invoke(&address, response, CALL_LIMIT).await;
     assert_eq!(ended.unwrap().code, response_code::SUCCESS);
 
     let (messages, _) = cluster.admin.pull(&address, TOPIC, 0, 0, 32).await.unwrap();

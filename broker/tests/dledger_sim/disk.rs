@@ -170,9 +170,10 @@ pub(crate) struct SimLog(pub(crate) Rc<RefCell<SimDisk>>);
 
 impl SimLog {
     fn working(&self) -> io::Result<()> {
-        match self.0.borrow().broken {
-            true => Err(io::Error::other("the simulated disk is broken")),
-            false => Ok(()),
+        if self.0.borrow().broken {
+            Err(io::Error::other("the simulated disk is broken"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct InMemoryMetadata {
     pub(crate) ledger: MetadataLedger,
     /// The log was reset, so rows are still missing.
     partial: bool,
-    /// Changes whose clients wait for an answer.
+    /// Changes whose clients wait for a response.
     waiting: Vec<u64>,
 }
 

@@ -124,13 +124,13 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
         );
         pre && among(m, &[early, forgetful, x])
     });
-    let question = group
+    let request = group
         .messages
         .iter()
         .find(|m| m.kind == PeerMessageType::Vote && m.to == x)
         .cloned()
         .expect("a candidate asks for votes");
-    assert_eq!(question.term, term + 1);
+    assert_eq!(request.term, term + 1);
     group.deliver(|m| among(m, &[early, forgetful]));
     assert_eq!(group.at(forgetful).hard_state().vote, early);
     group.messages.clear();
@@ -153,7 +153,7 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     // The leader has failed. The old request for a vote arrives, and another candidate sends one, too.
     group.tick(x, ELECTION_TICKS);
     group.messages.clear();
-    group.step(question);
+    group.step(request);
     group.deliver(|m| among(m, &[early, x]));
     group.messages.clear();
     group.tick(forgetful, ELECTION_TICKS);
@@ -176,14 +176,14 @@ fn an_empty_member_gives_no_vote_to_who_asked_its_earlier_life() {
     let asked = leader % 3 + 1;
     group.messages.clear();
     *group.at(asked) = member(asked, 3, 2);
-    let mut question = PeerMessage::new(PeerMessageType::Vote, leader, asked);
-    (question.term, question.index, question.log_term) = (9, 50, 8);
-    question.session = 1;
+    let mut request = PeerMessage::new(PeerMessageType::Vote, leader, asked);
+    (request.term, request.index, request.log_term) = (9, 50, 8);
+    request.session = 1;
     for (life, granted) in [(0, false), (1, false), (2, true)] {
-        question.to_session = life;
-        group.step(question.clone());
-        let answer = group.messages.pop_back();
-        let given = answer
+        request.to_session = life;
+        group.step(request.clone());
+        let response = group.messages.pop_back();
+        let given = response
             .is_some_and(|m| m.kind == PeerMessageType::VoteResponse && !m.reject && m.unsure);
         assert_eq!(given, granted, "asked in life {life}");
     }

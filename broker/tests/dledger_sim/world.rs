@@ -613,11 +613,13 @@ impl Simulation {
     }
 
     fn state(&self) -> String {
-        let members = self.nodes.iter().map(|(id, n)| {
-            let status = n.member.as_ref().map(SimMember::status);
-            format!("\n n{id} {status:?}")
-        });
-        members.collect()
+        self.nodes
+            .iter()
+            .map(|(id, n)| {
+                let status = n.member.as_ref().map(SimMember::status);
+                format!("\n n{id} {status:?}")
+            })
+            .collect()
     }
 
     /// Whether the newest known configuration contains this member.
@@ -1236,8 +1238,7 @@ impl Simulation {
         let agreed = conf.voters.iter().chain(&conf.learners).all(|v| {
             self.nodes.get(v).is_some_and(|n| {
                 let state = n.disk.borrow().state.clone();
-                let state = state.and_then(|s| HardState::decode(&s));
-                state.is_none_or(|s| {
+                state.and_then(|s| HardState::decode(&s)).is_none_or(|s| {
                     s.conf().is_some_and(|(_, c)| *c == conf) || s.standing == RecoveryState::Empty
                 })
             })

@@ -36,25 +36,25 @@ pub(crate) fn create(topic: &str) -> RemotingCommand {
 
 /// The reason of a refusal; empty if the request succeeded.
 async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
-    let answer = client.call(request).await;
-    match answer.code {
+    let response = client.call(request).await;
+    match response.code {
         response_code::SUCCESS => String::new(),
-        response_code::SYSTEM_ERROR => answer.remark.unwrap(),
-        other => panic!("{other}: {:?}", answer.remark),
+        response_code::SYSTEM_ERROR => response.remark.unwrap(),
+        other => panic!("{other}: {:?}", response.remark),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accounts_decide_who_may_do_what_and_can_be_changed() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("plain_acl.yml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("plain_acl.yml");
     fs::write(&file, ACCOUNTS).unwrap();
     let credentials = r#"{"accessKey":"administrator","secretKey":"secret-2"}"#;
     let broker = start(BrokerConfig {
         acl_enable: true,
-        acl_config_path: folder.path().to_string_lossy().into_owned(),
+        acl_config_path: directory.path().to_string_lossy().into_owned(),
         inner_client_authentication_credentials: Redacted(credentials.to_owned()),
-        ..small(&folder.path().join("store"))
+        ..small(&directory.path().join("store"))
     })
     .await;
     let send = |topic: &str| message(topic, 0, 1, "", b"body");
@@ -73,7 +73,7 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     assert!(said.contains("only administrators"), "{said}");
     assert_eq!(refusal(&administrator, create("new")).await, "");
 
-    // The original's tools change accounts by request.
+    // Upstream's tools change accounts by request.
     let account =
         r#"{"accessKey":"newcomer","secretKey":"secret-3","admin":false,"defaultTopicPerm":"PUB"}"#;
     let update = RemotingCommand::request(code::UPDATE_AND_CREATE_ACL_CONFIG).with_body(account);

@@ -50,7 +50,7 @@ impl ActingMasterCluster {
         id: i64,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Arc<Broker> {
-        let folder = self.dir.path().join(format!("{name}-{id}"));
+        let directory = self.dir.path().join(format!("{name}-{id}"));
         let mut config = BrokerConfig {
             broker_name: name.to_owned(),
             broker_id: id,
@@ -65,7 +65,7 @@ impl ActingMasterCluster {
             broker_not_active_timeout_millis: 1_000,
             slave_sync_interval_ms: 20,
             transaction_time_out: HOUR_MS,
-            ..small(&folder)
+            ..small(&directory)
         };
         change(&mut config);
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
@@ -109,11 +109,16 @@ fn bodies(brokers: &[&Broker]) -> Vec<String> {
 }
 
 async fn send(client: &RecordingClient, properties: &str, body: &str) -> RemotingCommand {
-    let answer = client
+    let response = client
         .send(message("T", 0, 1, properties, body.as_bytes()))
         .await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-    answer
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
+    response
 }
 
 /// A half message with the current time, because messages older than `fileReservedTime` are given up.
@@ -126,10 +131,15 @@ async fn prepare(
     let half = message("T", 0, 1, &properties, body.as_bytes())
         .with_ext("f", "4")
         .with_ext("g", cluster.clock.now_ms().to_string());
-    let answer = client.send(half).await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-    let position = i64::from_str_radix(&answer.ext("msgId").unwrap()[16..], 16).unwrap();
-    end(answer.ext("queueOffset").unwrap(), &position.to_string())
+    let response = client.send(half).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
+    let position = i64::from_str_radix(&response.ext("msgId").unwrap()[16..], 16).unwrap();
+    end(response.ext("queueOffset").unwrap(), &position.to_string())
 }
 
 /// END_TRANSACTION without a decision.
@@ -147,8 +157,13 @@ fn end(queue_offset: &str, position: &str) -> RemotingCommand {
 
 async fn decide(client: &RecordingClient, end: &RemotingCommand, decision: &str) {
     let end = end.clone().with_ext("commitOrRollback", decision);
-    let answer = client.send(end).await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+    let response = client.send(end).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,9 +202,9 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     let to_other = client(&other);
     to_other.heartbeat(&producer("p", "P")).await;
     to_other.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
-    let question = &to_other.asked(code::CHECK_TRANSACTION_STATE)[0];
-    assert_eq!(RecordView::parse(&question.body).unwrap().body, b"open");
-    let field = |name| question.ext(name).unwrap();
+    let request = &to_other.asked(code::CHECK_TRANSACTION_STATE)[0];
+    assert_eq!(RecordView::parse(&request.body).unwrap().body, b"open");
+    let field = |name| request.ext(name).unwrap();
     let copy = end(field("tranStateTableOffset"), field("commitLogOffset"));
     decide(&to_other, &copy, COMMIT).await;
     cluster.clock.set_forward(Duration::from_secs(70));
@@ -210,7 +225,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
 
     let master = cluster.start("a", 0, |_| {}).await;
     assert!(!slave.state.acting.is_acting());
-    // The producer's own answer, which comes late, must not deliver the message again.
+    // The producer's own response, which comes late, must not deliver the message again.
     decide(&client(&master), &open, COMMIT).await;
     cluster.clock.set_forward(Duration::from_hours(6));
     until("the late messages", || {

@@ -79,7 +79,7 @@ async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_dis
         config.flush_commit_log_thorough_interval = 3_600_000;
     })
     .await;
-    let root = rig.folder.path().join("store");
+    let root = rig.directory.path().join("store");
     let level_is_saved = || {
         let saved = std::fs::read_to_string(root.join("config/delayOffset.json"));
         saved.is_ok_and(|text| text.contains(r#""offsetTable":{1:"#))

@@ -33,13 +33,13 @@ async fn state(admin: &Admin, broker: &Broker, queue: i32) -> BTreeMap<String, S
     let store = &broker.state.store;
     let (mut next, mut state) = (store.min_offset(TOPIC, queue), BTreeMap::new());
     while next < store.max_offset(TOPIC, queue) {
-        let answer = admin.pull("G", TOPIC, queue, next).await;
-        for record in records(&answer.body) {
+        let response = admin.pull("G", TOPIC, queue, next).await;
+        for record in records(&response.body) {
             let record = record.unwrap();
             let body = String::from_utf8(record.body.to_vec()).unwrap();
             state.insert(property(&record, "KEYS").unwrap(), body);
         }
-        next = answer.ext("nextBeginOffset").unwrap().parse().unwrap();
+        next = response.ext("nextBeginOffset").unwrap().parse().unwrap();
     }
     state.retain(|_, value| !value.is_empty());
     state
@@ -76,9 +76,9 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
     create(&rig.admin).await;
     rig.admin.create_group("G").await;
     for properties in ["", "KEYS\u{1}  \u{2}", "TAGS\u{1}a\u{2}"] {
-        let answer = rig.admin.send(message(TOPIC, 0, 2, properties, b"x")).await;
+        let response = rig.admin.send(message(TOPIC, 0, 2, properties, b"x")).await;
         let remark = Some("Required message key is missing");
-        assert_eq!((answer.code, answer.remark.as_deref()), (13, remark));
+        assert_eq!((response.code, response.remark.as_deref()), (13, remark));
     }
     let mut expected = BTreeMap::new();
     for n in 0..600 {
@@ -193,8 +193,8 @@ async fn a_compacted_topic_stays_one() {
         ("perm", "6"),
         ("attributes", "+cleanup.policy=DELETE"),
     ];
-    let answer = rig.admin.call(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
-    assert_ne!(answer.code, response_code::SUCCESS);
+    let response = rig.admin.call(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
+    assert_ne!(response.code, response_code::SUCCESS);
     assert!(
         rig.broker
             .state

@@ -1,4 +1,4 @@
-//! Every request with every header field missing, empty, negative, huge or of another type: each gets an answer with a code that
+//! Every request with every header field missing, empty, negative, huge or of another type: each gets a response with a code that
 //! RocketMQ documents, and the broker goes on.
 
 use std::collections::BTreeSet;
@@ -360,8 +360,8 @@ fn bodies() -> Vec<Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_with_a_bad_field_gets_a_documented_code() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     let known: BTreeSet<i32> = served().chain(SERVED_DIRECTLY).collect();
     let call = async |code: i32, fields: &[(&str, &str)], body: &[u8], what: &str| {
@@ -369,15 +369,16 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
         for (name, value) in fields {
             request = request.with_ext(*name, *value);
         }
-        let answer = client.call(request).await;
+        let response = client.call(request).await;
         let name = code::name(code);
         assert_ne!(
-            response_code::name(answer.code),
+            response_code::name(response.code),
             "UNKNOWN",
-            "{name}, {what}: {answer:?}"
+            "{name}, {what}: {response:?}"
         );
         assert!(
-            answer.code == response_code::SUCCESS || answer.remark.is_some_and(|r| !r.is_empty()),
+            response.code == response_code::SUCCESS
+                || response.remark.is_some_and(|r| !r.is_empty()),
             "{name}, {what}: refused without a text"
         );
     };
@@ -407,7 +408,7 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
     assert!(queues.map(i64::from).sum::<i64>() < 20_000);
     assert!(broker.state.metadata.groups.names().len() < 200);
     assert!(broker.state.clients.consumers.count() < 10);
-    let answer = client.call(message("Still", 0, 4, "", b"serves")).await;
-    assert_eq!(answer.code, response_code::SUCCESS);
+    let response = client.call(message("Still", 0, 4, "", b"serves")).await;
+    assert_eq!(response.code, response_code::SUCCESS);
     broker.shutdown().await;
 }

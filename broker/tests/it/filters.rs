@@ -19,15 +19,15 @@ fn order(price: usize, body: &[u8]) -> RemotingCommand {
     message("orders", 0, 4, &properties, body)
 }
 
-fn prices(answer: &RemotingCommand) -> Vec<String> {
-    let prices = records(&answer.body).map(|record| record.unwrap().property("price").unwrap());
-    prices
+fn prices(response: &RemotingCommand) -> Vec<String> {
+    records(&response.body)
+        .map(|record| record.unwrap().property("price").unwrap())
         .map(|price| String::from_utf8_lossy(price).into_owned())
         .collect()
 }
 
-fn next(answer: &RemotingCommand) -> i64 {
-    answer.ext("nextBeginOffset").unwrap().parse().unwrap()
+fn next(response: &RemotingCommand) -> i64 {
+    response.ext("nextBeginOffset").unwrap().parse().unwrap()
 }
 
 fn subscription(expression: &str) -> SubscriptionData {
@@ -42,8 +42,8 @@ fn subscription(expression: &str) -> SubscriptionData {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbeat() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     client.call(order(5, b"one")).await;
     let check = async |expression: &str| {
@@ -115,8 +115,8 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     const LONG_MS: u64 = 120_000;
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     for price in [7, 1, 2, 3] {
         client.call(order(price, b"-")).await;
@@ -148,8 +148,8 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let (client, producer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
@@ -161,24 +161,24 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
         assert_eq!(broker.state.held.len(), 1);
         producer.call(order(5, b"-")).await;
     };
-    let (answer, ()) = tokio::join!(waiting, sends);
-    assert_eq!((prices(&answer), next(&answer)), (vec!["5".into()], 5));
+    let (response, ()) = tokio::join!(waiting, sends);
+    assert_eq!((prices(&response), next(&response)), (vec!["5".into()], 5));
     // At the end of its time it has passed what it did not want.
     let waiting = client.call(sql(5, "price > 9", 500));
     let sends = async {
         until("the pull waits", || broker.state.held.len() == 1).await;
         producer.call(order(6, b"-")).await;
     };
-    let (answer, ()) = tokio::join!(waiting, sends);
-    assert_eq!((answer.body.len(), next(&answer)), (0, 6));
+    let (response, ()) = tokio::join!(waiting, sends);
+    assert_eq!((response.body.len(), next(&response)), (0, 6));
     broker.shutdown().await;
 }
 
 /// Most of the log is on disk only, over several files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     const MESSAGES: usize = 12_000;
     for number in 0..MESSAGES {
@@ -196,10 +196,10 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     let (mut found, mut offset, mut pulls) = (Vec::new(), 0, 0);
     while offset < MESSAGES as i64 {
         let expression = "price IN ('3', '2500', '7001', '11999') OR price = 7000.0";
-        let answer = client.call(sql(offset, expression, 0)).await;
-        found.extend(prices(&answer));
-        assert!(next(&answer) > offset, "{answer:?}");
-        offset = next(&answer);
+        let response = client.call(sql(offset, expression, 0)).await;
+        found.extend(prices(&response));
+        assert!(next(&response) > offset, "{response:?}");
+        offset = next(&response);
         pulls += 1;
     }
     assert_eq!(found, ["3", "2500", "7000", "7001", "11999"]);

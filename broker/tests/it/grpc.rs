@@ -94,27 +94,27 @@ impl GrpcTestClient {
     {
         let mut grpc = self.grpc().await;
         let codec = ProstCodec::default();
-        let answer = grpc.unary(self.request(message), path(method), codec).await;
-        answer.unwrap().into_inner()
+        let response = grpc.unary(self.request(message), path(method), codec).await;
+        response.unwrap().into_inner()
     }
 
     async fn receive(&self, request: ReceiveMessageRequest) -> Result<Vec<Message>, i32> {
         let mut grpc = self.grpc().await;
         let codec = ProstCodec::<ReceiveMessageRequest, ReceiveMessageResponse>::default();
-        let answer = grpc.server_streaming(self.request(request), path("ReceiveMessage"), codec);
-        let mut answers = answer.await.unwrap().into_inner();
-        let status = answers.message().await.unwrap().unwrap().status.unwrap();
+        let response = grpc.server_streaming(self.request(request), path("ReceiveMessage"), codec);
+        let mut responses = response.await.unwrap().into_inner();
+        let status = responses.message().await.unwrap().unwrap().status.unwrap();
         if status.code != code::OK {
             return Err(status.code);
         }
         let mut all = Vec::new();
-        while let Some(answer) = answers.message().await.unwrap() {
-            all.extend(answer.message);
+        while let Some(response) = responses.message().await.unwrap() {
+            all.extend(response.message);
         }
         Ok(all)
     }
 
-    /// Opens the stream for commands and waits for the answer to the settings.
+    /// Opens the stream for commands and waits for the response to the settings.
     async fn start(
         &self,
         settings: Settings,
@@ -131,8 +131,8 @@ impl GrpcTestClient {
         };
         reports.unbounded_send(report).unwrap();
         let codec = ProstCodec::default();
-        let answer = grpc.streaming(self.request(stream), path("Telemetry"), codec);
-        let mut commands: TelemetryStream = answer.await.unwrap().into_inner();
+        let response = grpc.streaming(self.request(stream), path("Telemetry"), codec);
+        let mut commands: TelemetryStream = response.await.unwrap().into_inner();
         let first = commands.message().await.unwrap().unwrap();
         (reports, commands, first.settings.unwrap())
     }
@@ -150,8 +150,8 @@ impl GrpcTestClient {
         let request = SendMessageRequest {
             messages: vec![message],
         };
-        let answer: SendMessageResponse = self.call("SendMessage", request).await;
-        answer.entries.into_iter().next().unwrap()
+        let response: SendMessageResponse = self.call("SendMessage", request).await;
+        response.entries.into_iter().next().unwrap()
     }
 
     async fn acknowledge(&self, group: &str, topic: &str, message: &Message) -> i32 {
@@ -163,8 +163,8 @@ impl GrpcTestClient {
                 ..AckMessageEntry::default()
             }],
         };
-        let answer: AckMessageResponse = self.call("AckMessage", request).await;
-        answer.status.unwrap().code
+        let response: AckMessageResponse = self.call("AckMessage", request).await;
+        response.status.unwrap().code
     }
 }
 
@@ -326,7 +326,7 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
     assert_eq!(buried.status.unwrap().code, code::OK);
     let dead = consumer.receive(poll("H", "%DLQ%G")).await.unwrap();
     assert_eq!(&*dead[0].body, b"a");
-    // The client repeats it if it got no answer.
+    // The client repeats it if it got no response.
     for _ in 0..2 {
         let acknowledged = consumer.acknowledge("H", "%DLQ%G", &dead[0]).await;
         assert_eq!(acknowledged, code::OK);
@@ -419,8 +419,8 @@ async fn a_transaction_is_delivered_after_its_commit_or_after_a_question() {
             resolution,
             ..EndTransactionRequest::default()
         };
-        let answer: EndTransactionResponse = client.call("EndTransaction", request).await;
-        answer.status.unwrap()
+        let response: EndTransactionResponse = client.call("EndTransaction", request).await;
+        response.status.unwrap()
     };
     client.send("X", "asked", half()).await;
     let question = loop {
@@ -531,17 +531,17 @@ async fn accounts_hold_for_these_clients_too() {
 
 /// With the accounts of `plain_acl.yml`, or with users that were made of them.
 async fn check_accounts(of_users: bool) {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("plain_acl.yml"), accounts::ACCOUNTS).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("plain_acl.yml"), accounts::ACCOUNTS).unwrap();
     let port = free_port();
     let broker = start(BrokerConfig {
         acl_enable: true,
         authentication_enabled: of_users,
         authorization_enabled: of_users,
         migrate_auth_from_v1_enabled: of_users,
-        acl_config_path: folder.path().to_string_lossy().into_owned(),
+        acl_config_path: directory.path().to_string_lossy().into_owned(),
         grpc_server_port: port,
-        ..small(&folder.path().join("store"))
+        ..small(&directory.path().join("store"))
     })
     .await;
     let administrator = accounts::client(&broker, "administrator", "secret-2");
@@ -586,8 +586,12 @@ async fn check_accounts(of_users: bool) {
         let request = SendMessageRequest {
             messages: vec![message],
         };
-        let answer: SendMessageResponse = client.call("SendMessage", request).await;
-        assert_eq!(answer.status.unwrap().code, expected, "{topic} {signed:?}");
+        let response: SendMessageResponse = client.call("SendMessage", request).await;
+        assert_eq!(
+            response.status.unwrap().code,
+            expected,
+            "{topic} {signed:?}"
+        );
     }
     broker.shutdown().await;
 }
@@ -622,15 +626,15 @@ async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let (inside, outside) = (free_port(), free_port());
     let broker = start(BrokerConfig {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
         grpc_server_port: inside,
         external_grpc_server_port: outside,
-        ..small(&folder.path().join("store"))
+        ..small(&directory.path().join("store"))
     })
     .await;
     let address = broker.state.node.address().to_owned();
@@ -649,7 +653,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
         broker_name: "other".to_owned(),
-        ..small(&folder.path().join("other"))
+        ..small(&directory.path().join("other"))
     })
     .await;
     for broker in [&address, other.state.node.address()] {

@@ -100,11 +100,11 @@ async fn as_java_reads(
             .with_ext(from, names.len().to_string())
             .with_ext(most, "2000")
             .with_ext("dataVersion", version);
-        let answer = client.call(ask).await;
-        let body: serde_json::Value = json::from_slice(&answer.body).unwrap();
+        let response = client.call(ask).await;
+        let body: serde_json::Value = json::from_slice(&response.body).unwrap();
         names.extend(body[table].as_object().unwrap().keys().cloned());
         version = body["dataVersion"].to_string();
-        let total: usize = answer.ext(total).unwrap().parse().unwrap();
+        let total: usize = response.ext(total).unwrap().parse().unwrap();
         if names.len() + 1 >= total {
             return names;
         }
@@ -190,7 +190,7 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
         let offsets = slave.state.metadata.offsets.offsets("readers", &name(n));
         assert_eq!(offsets.map(|o| o.len()), Some(24), "{n}");
     }
-    // A stock slave asks for everything at once, and gets an error that explains why there is no answer.
+    // A stock slave asks for everything at once, and gets an error that explains why there is no response.
     let client = TestClient::of(&master);
     let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
         .with_ext("offsetsAfter", "");
@@ -276,11 +276,11 @@ async fn figures_of_a_hundred_thousand_topics() {
     let mut resident = Vec::new();
     for count in [10, 100_000] {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().display();
+        let directory = dir.path().display();
         with_topics(&dir.path().join("store"), count);
         let conf = dir.path().join("namesrv.conf");
         let text = format!(
-            "bindAddress=127.0.0.1\nlistenPort=0\nhttpPort=0\nkvConfigPath={folder}/kv.json\n"
+            "bindAddress=127.0.0.1\nlistenPort=0\nhttpPort=0\nkvConfigPath={directory}/kv.json\n"
         );
         std::fs::write(&conf, text).unwrap();
         let mut server = ServerProcess::start(&name_server_program, &conf);
@@ -289,7 +289,7 @@ async fn figures_of_a_hundred_thousand_topics() {
         let address = up.unwrap();
         let conf = dir.path().join("broker.conf");
         let text = format!(
-            "brokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort=0\nhttpPort=0\nnamesrvAddr={address}\nstorePathRootDir={folder}/store\n"
+            "brokerIP1=127.0.0.1\nbindAddress=127.0.0.1\nlistenPort=0\nhttpPort=0\nnamesrvAddr={address}\nstorePathRootDir={directory}/store\n"
         );
         std::fs::write(&conf, text).unwrap();
         let begun = std::time::Instant::now();

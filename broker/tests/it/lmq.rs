@@ -39,11 +39,11 @@ async fn content(admin: &Admin, topic: &str) -> Vec<(String, String)> {
     let mut content = Vec::new();
     loop {
         let next = i64::try_from(content.len()).unwrap();
-        let answer = admin.pull("%LMQ%reader", topic, 0, next).await;
-        if answer.code != 0 {
+        let response = admin.pull("%LMQ%reader", topic, 0, next).await;
+        if response.code != 0 {
             return content;
         }
-        for record in records(&answer.body) {
+        for record in records(&response.body) {
             let record = record.unwrap();
             let body = String::from_utf8(record.body.to_vec()).unwrap();
             let offsets = property(&record, "INNER_MULTI_QUEUE_OFFSET").unwrap();
@@ -53,8 +53,9 @@ async fn content(admin: &Admin, topic: &str) -> Vec<(String, String)> {
 }
 
 fn odd(messages: usize) -> Vec<(String, String)> {
-    let odd = (0..messages).filter(|n| n % 2 == 1);
-    odd.map(|n| (n.to_string(), format!("{},{n}", n / 2)))
+    (0..messages)
+        .filter(|n| n % 2 == 1)
+        .map(|n| (n.to_string(), format!("{},{n}", n / 2)))
         .collect()
 }
 
@@ -67,8 +68,8 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     assert_eq!(content(&rig.admin, ALL).await.len(), 25);
     let offset = async |admin: &Admin, request, topic| {
         let fields = [("topic", topic), ("queueId", "0")];
-        let answer = admin.ok(request, &fields).await;
-        answer.ext("offset").unwrap().to_owned()
+        let response = admin.ok(request, &fields).await;
+        response.ext("offset").unwrap().to_owned()
     };
     assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "12");
     assert_eq!(offset(&rig.admin, code::GET_MIN_OFFSET, ODD).await, "0");
@@ -85,8 +86,8 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
         rig.admin.produce("T", 0, "25", &named(&[ODD, ALL])).await;
     };
     let (first, second, ()) = tokio::join!(first, second, send);
-    for answer in [first, second] {
-        assert_eq!(records(&answer.body).count(), 1, "{:?}", answer.remark);
+    for response in [first, second] {
+        assert_eq!(records(&response.body).count(), 1, "{:?}", response.remark);
     }
 
     // Names with a slash are left out, and a name counts once. Retries are in no light queue again.
@@ -100,9 +101,9 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
         .await;
     assert_eq!(offset(&rig.admin, code::GET_MAX_OFFSET, ODD).await, "14");
 
-    let folder = rig.stop().await;
-    std::fs::remove_dir_all(folder.path().join("store/consumequeue").join(ODD)).unwrap();
-    let rig = TestCluster::start_in(folder, light).await;
+    let directory = rig.stop().await;
+    std::fs::remove_dir_all(directory.path().join("store/consumequeue").join(ODD)).unwrap();
+    let rig = TestCluster::start_in(directory, light).await;
     let found = content(&rig.admin, ODD).await;
     assert_eq!((found.len(), found.last()), (14, Some(&expected)));
     rig.admin.produce("T", 0, "next", &named(&[ODD])).await;
@@ -111,7 +112,7 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offsets_are_kept_as_the_original_does_and_stay_when_the_key_changes() {
+async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
     let rig = TestCluster::start_with(light).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
@@ -129,17 +130,17 @@ async fn offsets_are_kept_as_the_original_does_and_stay_when_the_key_changes() {
     commit(&rig.admin, DEVICE, DEVICE_QUEUE, "0").await;
     commit(&rig.admin, "G", DEVICE_QUEUE, "0").await;
     commit(&rig.admin, "G", "T", "5").await;
-    let folder = rig.stop().await;
-    let text = std::fs::read(folder.path().join("store/config/lmqConsumerOffset.json")).unwrap();
+    let directory = rig.stop().await;
+    let text = std::fs::read(directory.path().join("store/config/lmqConsumerOffset.json")).unwrap();
     let file = json::parse(&text).unwrap();
     assert_eq!(file["lmqOffsetTable"]["%LMQ%mqtt%odd@%LMQ%reader"], 3);
     assert_eq!(file["offsetTable"]["T@G"]["0"], 5);
     let committed = async |admin: &Admin, group, topic| {
         let fields = [("consumerGroup", group), ("topic", topic), ("queueId", "0")];
-        let answer = admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
-        answer.ext("offset").unwrap().to_owned()
+        let response = admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
+        response.ext("offset").unwrap().to_owned()
     };
-    let rig = TestCluster::start_in(folder, light).await;
+    let rig = TestCluster::start_in(directory, light).await;
     assert_eq!(committed(&rig.admin, "%LMQ%reader", ODD).await, "3");
     let offsets = &rig.broker.state.metadata.offsets;
     for group in [DEVICE, "G"] {
@@ -162,8 +163,8 @@ async fn a_message_that_names_too_many_new_queues_is_refused() {
     rig.admin.create_topic("T", 1).await;
     fill(&rig.admin, 4).await;
     let further = message("T", 0, 1, &named(&[ODD, "%LMQ%third"]), b"x");
-    let answer = rig.admin.send(further).await;
-    assert_eq!(answer.code, 1, "{:?}", answer.remark);
+    let response = rig.admin.send(further).await;
+    assert_eq!(response.code, 1, "{:?}", response.remark);
     assert_eq!(rig.broker.state.store.max_offset("T", 0), 4);
     assert_ne!(rig.admin.pull("G", "%LMQ%third", 0, 0).await.code, 0);
     fill(&rig.admin, 2).await;

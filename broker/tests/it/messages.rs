@@ -14,12 +14,12 @@ use remoting::RemotingClient;
 
 use crate::support::{self, TIMEOUT, TestClient, metric, name_server, small, until};
 
-fn config(folder: &Path, name: &str, namesrv: Option<&NameServer>) -> BrokerConfig {
+fn config(directory: &Path, name: &str, namesrv: Option<&NameServer>) -> BrokerConfig {
     BrokerConfig {
         broker_name: name.to_owned(),
         namesrv_addr: namesrv.map(|n| n.address().to_string()).unwrap_or_default(),
         mapped_file_size_commit_log: 4 << 20,
-        ..small(&folder.join(name))
+        ..small(&directory.join(name))
     }
 }
 
@@ -72,24 +72,24 @@ fn pull(
     support::pull("consumers", topic, queue, offset, expression, suspend_ms)
 }
 
-fn bodies(answer: &RemotingCommand) -> Vec<String> {
-    message::records(&answer.body)
+fn bodies(response: &RemotingCommand) -> Vec<String> {
+    message::records(&response.body)
         .map(|r| String::from_utf8_lossy(r.unwrap().body).into_owned())
         .collect()
 }
 
-fn ext<'a>(answer: &'a RemotingCommand, key: &str) -> &'a str {
-    answer
+fn ext<'a>(response: &'a RemotingCommand, key: &str) -> &'a str {
+    response
         .ext(key)
-        .unwrap_or_else(|| panic!("no {key} in {answer:?}"))
+        .unwrap_or_else(|| panic!("no {key} in {response:?}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for serialize_type in [SerializeType::Json, SerializeType::RocketMq] {
         let broker = start(config(
-            folder.path(),
+            directory.path(),
             &format!("b{}", serialize_type as u8),
             None,
         ))
@@ -172,10 +172,10 @@ async fn a_message_goes_in_and_comes_out_by_queue_by_id_and_by_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
-    let first = start(config(folder.path(), "broker-a", Some(&names))).await;
-    let second = start(config(folder.path(), "broker-b", Some(&names))).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
+    let first = start(config(directory.path(), "broker-a", Some(&names))).await;
+    let second = start(config(directory.path(), "broker-b", Some(&names))).await;
     let sent = TestClient::of(&first).send("Fresh", "", b"x").await;
     assert_eq!(sent.code, response_code::SUCCESS);
     assert_eq!(
@@ -211,12 +211,12 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
     let client = RemotingClient::default();
     let mut brokers = Vec::new();
     for _ in 0..1_000 {
-        let answer = client
+        let response = client
             .invoke(&names.address().to_string(), route.clone(), TIMEOUT)
             .await
             .unwrap();
-        if answer.code == response_code::SUCCESS {
-            let data: TopicRouteData = json::from_slice(&answer.body).unwrap();
+        if response.code == response_code::SUCCESS {
+            let data: TopicRouteData = json::from_slice(&response.body).unwrap();
             brokers = data
                 .queue_datas
                 .iter()
@@ -240,8 +240,8 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
     client.send("T", "", b"first").await;
     let waiting = tokio::spawn({
@@ -256,9 +256,9 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
     client
         .send("T", &properties(&[("TAGS", "TagB")]), b"wanted")
         .await;
-    let answer = waiting.await.unwrap();
-    assert_eq!(bodies(&answer), ["wanted"]);
-    assert_eq!(ext(&answer, "nextBeginOffset"), "3");
+    let response = waiting.await.unwrap();
+    assert_eq!(bodies(&response), ["wanted"]);
+    assert_eq!(ext(&response, "nextBeginOffset"), "3");
 
     let over = client.pull("T", 0, 3, "*", 30).await;
     assert_eq!(
@@ -288,11 +288,11 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_carry_upstreams_codes() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let broker = start(BrokerConfig {
         max_message_size: 2_048,
         auto_create_subscription_group: false,
-        ..config(folder.path(), "b", None)
+        ..config(directory.path(), "b", None)
     })
     .await;
     let client = TestClient::of(&broker);
@@ -394,9 +394,9 @@ async fn refusals_carry_upstreams_codes() {
             response_code::SYSTEM_ERROR,
         ),
     ] {
-        let answer = client.call(command).await;
-        assert_eq!(answer.code, code, "{what}: {answer:?}");
-        assert!(answer.remark.is_some(), "{what} has a reason");
+        let response = client.call(command).await;
+        assert_eq!(response.code, code, "{what}: {response:?}");
+        assert!(response.remark.is_some(), "{what} has a reason");
     }
     assert_eq!(
         client.pull("T", 0, 0, "*", 0).await.code,
@@ -412,8 +412,8 @@ async fn refusals_carry_upstreams_codes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_is_consecutive_records_with_an_id_each() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
     let mut body = Vec::new();
     for n in 0..3 {
@@ -464,8 +464,8 @@ async fn a_batch_is_consecutive_records_with_an_id_each() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_message_arrives_when_it_is_due() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
     client.send("T", "", b"now").await;
     let sent = client
@@ -502,10 +502,10 @@ fn under_sync_flush_an_answer_means_flushed() {
 }
 
 async fn flushed_when_answered() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let broker = start(BrokerConfig {
         flush_disk_type: broker::config::FlushDiskType::SyncFlush,
-        ..config(folder.path(), "b", None)
+        ..config(directory.path(), "b", None)
     })
     .await;
     let client = TestClient::of(&broker);
@@ -535,8 +535,8 @@ fn many_sends_that_share_their_writes_are_each_answered_and_each_stored_once() {
 async fn many_sends_at_once() {
     const CONNECTIONS: usize = 8;
     const EACH: usize = 200;
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     TestClient::of(&broker).send("T", "", b"first").await;
     let mut senders = tokio::task::JoinSet::new();
     for _ in 0..CONNECTIONS {
@@ -566,9 +566,9 @@ async fn many_sends_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_broker_survives_its_restart_and_says_good_bye_before() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
-    let broker = start(config(folder.path(), "b", Some(&names))).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
+    let broker = start(config(directory.path(), "b", Some(&names))).await;
     let client = TestClient::of(&broker);
     for n in 0..10 {
         client
@@ -625,7 +625,7 @@ async fn the_broker_survives_its_restart_and_says_good_bye_before() {
     assert_eq!(gone.code, response_code::TOPIC_NOT_EXIST);
     drop(broker);
 
-    let again = start(config(folder.path(), "b", Some(&names))).await;
+    let again = start(config(directory.path(), "b", Some(&names))).await;
     let client = TestClient::of(&again);
     assert_eq!(bodies(&client.pull("T", 0, 0, "*", 0).await).len(), 10);
     assert_eq!(
@@ -648,12 +648,12 @@ async fn the_broker_survives_its_restart_and_says_good_bye_before() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_server_that_comes_back_is_told_everything_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let port = names.address().port();
     let broker = start(BrokerConfig {
         namesrv_resolve_interval_ms: 100,
-        ..config(folder.path(), "b", Some(&names))
+        ..config(directory.path(), "b", Some(&names))
     })
     .await;
     names.shutdown().await;
@@ -671,7 +671,7 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
         bind_address: "127.0.0.1".to_owned(),
         listen_port: port,
         http_port: 0,
-        kv_config_path: folder.path().join("kvConfig.json"),
+        kv_config_path: directory.path().join("kvConfig.json"),
         ..NamesrvConfig::default()
     })
     .await
@@ -679,37 +679,37 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
     until("ready again", || broker.ready().is_ok()).await;
     let route = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
         .with_ext("topic", "Meanwhile");
-    let answer = RemotingClient::default()
+    let response = RemotingClient::default()
         .invoke(&names.address().to_string(), route, TIMEOUT)
         .await
         .unwrap();
-    assert_eq!(answer.code, response_code::SUCCESS);
+    assert_eq!(response.code, response_code::SUCCESS);
     broker.shutdown().await;
     names.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let port = broker.state.node.listen_address().port();
     let taken = BrokerConfig {
         listen_port: port,
-        ..config(folder.path(), "other", None)
+        ..config(directory.path(), "other", None)
     };
     let error = Broker::start(taken.validate().unwrap()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         format!("cannot listen on 127.0.0.1:{port}")
     );
-    let locked = config(folder.path(), "b", None);
+    let locked = config(directory.path(), "b", None);
     let error = Broker::start(locked.validate().unwrap()).await.unwrap_err();
     assert!(
         error.to_string().contains("in use by another process"),
         "{error}"
     );
-    std::fs::write(folder.path().join("file"), "").unwrap();
-    let nowhere = config(folder.path(), "file", None);
+    std::fs::write(directory.path().join("file"), "").unwrap();
+    let nowhere = config(directory.path(), "file", None);
     let error = Broker::start(nowhere.validate().unwrap())
         .await
         .unwrap_err();
@@ -719,7 +719,7 @@ async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fast_port_serves_everything_but_pulls() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     // The broker needs two free ports with a distance of two.
     let broker = loop {
         let free = std::net::TcpListener::bind("127.0.0.1:0")
@@ -729,7 +729,7 @@ async fn the_fast_port_serves_everything_but_pulls() {
             .port();
         let config = BrokerConfig {
             listen_port: free.max(1_024),
-            ..config(folder.path(), "b", None)
+            ..config(directory.path(), "b", None)
         };
         if let Ok(broker) = Broker::start(config.validate().unwrap()).await {
             break broker;
@@ -758,8 +758,8 @@ async fn the_fast_port_serves_everything_but_pulls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_has_left_memory_is_read_from_disk() {
     const MESSAGES: usize = 600;
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
     let body = vec![b'x'; 4_096];
     for _ in 0..MESSAGES {
@@ -794,8 +794,8 @@ async fn what_has_left_memory_is_read_from_disk() {
 async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
     const CONNECTIONS: usize = 20;
     const EACH: usize = 500;
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "b", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "b", None)).await;
     let client = TestClient::of(&broker);
     client.send("T", "", b"first").await;
     let mut pulls = tokio::task::JoinSet::new();
@@ -827,8 +827,8 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_say_why_a_broker_is_not_ready() {
-    let folder = tempfile::tempdir().unwrap();
-    let alone = start(config(folder.path(), "alone", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let alone = start(config(directory.path(), "alone", None)).await;
     assert_eq!(
         alone.ready().unwrap_err(),
         "namesrvAddr is empty, so no client can find this broker"
@@ -841,7 +841,7 @@ async fn probes_say_why_a_broker_is_not_ready() {
         .unwrap();
     let lost = BrokerConfig {
         namesrv_addr: nobody.to_string(),
-        ..config(folder.path(), "lost", None)
+        ..config(directory.path(), "lost", None)
     };
     let lost = Broker::start(lost.validate().unwrap()).await.unwrap();
     until("the reason is known", || {
@@ -855,10 +855,10 @@ async fn probes_say_why_a_broker_is_not_ready() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_advertised_name_is_resolved_to_what_clients_and_ids_carry() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let named = BrokerConfig {
         advertised_host: "localhost".to_owned(),
-        ..config(folder.path(), "b", None)
+        ..config(directory.path(), "b", None)
     };
     let broker = start(named).await;
     assert_eq!(
@@ -875,11 +875,11 @@ async fn the_advertised_name_is_resolved_to_what_clients_and_ids_carry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_in_broker_ip1_is_announced_and_ids_carry_its_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let named = BrokerConfig {
         broker_ip1: "localhost".to_owned(),
-        ..config(folder.path(), "b", Some(&names))
+        ..config(directory.path(), "b", Some(&names))
     };
     let broker = start(named).await;
     let client = TestClient::of(&broker);
@@ -906,11 +906,11 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
     // On a machine without IPv6 only the IPv4 part can be tested.
     let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
     let own: IpAddr = if has_ipv6 { "::1" } else { "127.0.0.1" }.parse().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let names = NamesrvConfig {
         listen_port: 0,
         http_port: 0,
-        kv_config_path: folder.path().join("kvConfig.json"),
+        kv_config_path: directory.path().join("kvConfig.json"),
         ..NamesrvConfig::default()
     };
     let names = NameServer::start(names).await.unwrap();
@@ -919,7 +919,7 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
         namesrv_addr: at.to_string(),
         bind_address: "0.0.0.0".to_owned(),
         broker_ip1: own.to_string(),
-        ..config(folder.path(), "b", None)
+        ..config(directory.path(), "b", None)
     })
     .await;
     let port = broker.state.node.listen_address().port();
@@ -946,8 +946,8 @@ async fn everything_works_over_ipv6_and_ipv4_clients_keep_their_form() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn order_topics_follow_the_name_servers_table() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let put = RemotingCommand::request(request_code::PUT_KV_CONFIG)
         .with_ext("namespace", "ORDER_TOPIC_CONFIG")
         .with_ext("key", "Ordered")
@@ -959,7 +959,7 @@ async fn order_topics_follow_the_name_servers_table() {
     assert_eq!(stored.code, response_code::SUCCESS);
     let broker = start(BrokerConfig {
         force_register: false,
-        ..config(folder.path(), "b", Some(&names))
+        ..config(directory.path(), "b", Some(&names))
     })
     .await;
     TestClient::of(&broker).send("Ordered", "", b"x").await;
@@ -985,9 +985,9 @@ async fn order_topics_follow_the_name_servers_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_answer_says_is_there_the_name_server_knows() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
-    let broker = start(config(folder.path(), "b", Some(&names))).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
+    let broker = start(config(directory.path(), "b", Some(&names))).await;
     let client = TestClient::of(&broker);
     let asking = RemotingClient::default();
     let address = names.address().to_string();
@@ -1047,15 +1047,15 @@ async fn get(port: u16, path: &str) -> String {
         .unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: b\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_and_metrics_are_served_over_http() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let (broker, port) = loop {
         let free = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
@@ -1064,7 +1064,7 @@ async fn probes_and_metrics_are_served_over_http() {
             .port();
         let config = BrokerConfig {
             http_port: free,
-            ..config(folder.path(), "b", Some(&names))
+            ..config(directory.path(), "b", Some(&names))
         };
         if let Ok(broker) = Broker::start(config.validate().unwrap()).await {
             break (broker, free);
@@ -1073,8 +1073,8 @@ async fn probes_and_metrics_are_served_over_http() {
     until("registered", || broker.ready().is_ok()).await;
     TestClient::of(&broker).send("T", "", b"x").await;
     for path in ["/livez", "/readyz", "/startupz"] {
-        let answer = get(port, path).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+        let response = get(port, path).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
     }
     let metrics = get(port, "/metrics").await;
     for name in [
@@ -1088,22 +1088,22 @@ async fn probes_and_metrics_are_served_over_http() {
     assert!(metrics.ends_with("\n# EOF\n"), "{metrics}");
     names.shutdown().await;
     until("not ready", || broker.ready().is_err()).await;
-    let answer = get(port, "/readyz").await;
+    let response = get(port, "/readyz").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503")
-            && answer.contains("not registered with any name server"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503")
+            && response.contains("not registered with any name server"),
+        "{response}"
     );
     broker.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_synchronous_master_without_a_slave_says_so() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let role = broker::config::BrokerRole::SyncMaster;
     let broker = start(BrokerConfig {
         broker_role: role,
-        ..config(folder.path(), "b", None)
+        ..config(directory.path(), "b", None)
     })
     .await;
     let client = TestClient::of(&broker);
@@ -1123,13 +1123,13 @@ async fn a_synchronous_master_without_a_slave_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_priority_is_the_queue_whatever_the_client_chose() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(config(folder.path(), "broker-a", None)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(config(directory.path(), "broker-a", None)).await;
     let client = TestClient::of(&broker);
     for (priority, queue) in [("1", 1), ("9", 3), ("-5", 0)] {
         let priority = properties(&[("_SYS_MSG_PRIORITY_", priority)]);
-        let answer = client.send("Urgent", &priority, b"x").await;
-        assert_eq!(ext(&answer, "queueId"), queue.to_string());
+        let response = client.send("Urgent", &priority, b"x").await;
+        assert_eq!(ext(&response, "queueId"), queue.to_string());
     }
     broker.shutdown().await;
 }

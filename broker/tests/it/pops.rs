@@ -21,7 +21,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 /// A poll that ends only because of a message.
 const LONG: &str = "60000";
 
-/// A popped message with the handle that Java's consumer builds from the answer.
+/// A popped message with the handle that Java's consumer builds from the response.
 #[derive(Clone, Debug)]
 pub(crate) struct PoppedMessage {
     body: String,
@@ -41,48 +41,53 @@ fn lists(text: &str) -> BTreeMap<(String, String), String> {
     text.split(';').map(entry).collect()
 }
 
-/// The messages of an answer (upstream `MQClientAPIImpl.processPopResponse`).
-fn messages(group: &str, answer: &RemotingCommand) -> Vec<PoppedMessage> {
-    if answer.code != response_code::SUCCESS {
+/// The messages of a response (upstream `MQClientAPIImpl.processPopResponse`).
+fn messages(group: &str, response: &RemotingCommand) -> Vec<PoppedMessage> {
+    if response.code != response_code::SUCCESS {
         assert_eq!(
-            answer.code,
+            response.code,
             response_code::POLLING_TIMEOUT,
             "{:?}",
-            answer.remark
+            response.remark
         );
         return Vec::new();
     }
-    let field = |name| answer.ext(name).unwrap();
+    let field = |name| response.ext(name).unwrap();
     let starts = lists(field("startOffsetInfo"));
     let offsets = lists(field("msgOffsetInfo"));
-    let counts = answer.ext("orderCountInfo").map(lists).unwrap_or_default();
-    let all = records(&answer.body).map(|record| {
-        let record = record.unwrap();
-        let (queue, offset) = (record.queue_id.to_string(), record.queue_offset.to_string());
-        let handle = property(&record, "POP_CK").unwrap_or_else(|| {
-            let of_queue = ("0".to_owned(), queue.clone());
-            assert!(offsets[&of_queue].split(',').any(|at| at == offset));
-            let (time, invisible) = (field("popTime"), field("invisibleTime"));
-            let (start, revive) = (&starts[&of_queue], field("reviveQid"));
-            format!("{start} {time} {invisible} {revive} 0 broker-a {queue} {offset}")
-        });
-        let topic = record.topic_str().into_owned();
-        let is_retry = handle.split(' ').nth(4) == Some("1");
-        let key = ("0".to_owned(), format!("qo{queue}%{offset}"));
-        let repeats = counts.get(&key).map(|count| count.parse().unwrap());
-        PoppedMessage {
-            body: String::from_utf8(record.body.to_vec()).unwrap(),
-            topic: match is_retry {
-                true => format!("%RETRY%{group}_{topic}"),
-                false => topic,
-            },
-            handle,
-            queue,
-            offset,
-            times: repeats.unwrap_or(record.reconsume_times),
-        }
-    });
-    all.collect()
+    let counts = response
+        .ext("orderCountInfo")
+        .map(lists)
+        .unwrap_or_default();
+    records(&response.body)
+        .map(|record| {
+            let record = record.unwrap();
+            let (queue, offset) = (record.queue_id.to_string(), record.queue_offset.to_string());
+            let handle = property(&record, "POP_CK").unwrap_or_else(|| {
+                let of_queue = ("0".to_owned(), queue.clone());
+                assert!(offsets[&of_queue].split(',').any(|at| at == offset));
+                let (time, invisible) = (field("popTime"), field("invisibleTime"));
+                let (start, revive) = (&starts[&of_queue], field("reviveQid"));
+                format!("{start} {time} {invisible} {revive} 0 broker-a {queue} {offset}")
+            });
+            let topic = record.topic_str().into_owned();
+            let is_retry = handle.split(' ').nth(4) == Some("1");
+            let key = ("0".to_owned(), format!("qo{queue}%{offset}"));
+            let repeats = counts.get(&key).map(|count| count.parse().unwrap());
+            PoppedMessage {
+                body: String::from_utf8(record.body.to_vec()).unwrap(),
+                topic: if is_retry {
+                    format!("%RETRY%{group}_{topic}")
+                } else {
+                    topic
+                },
+                handle,
+                queue,
+                offset,
+                times: repeats.unwrap_or(record.reconsume_times),
+            }
+        })
+        .collect()
 }
 
 fn pop_request(group: &str, topic: &str, most: &str, poll: &str) -> RemotingCommand {
@@ -107,8 +112,8 @@ pub(crate) async fn pop(
     most: &str,
     poll: &str,
 ) -> Vec<PoppedMessage> {
-    let answer = client.send(pop_request(group, "T", most, poll)).await;
-    messages(group, &answer)
+    let response = client.send(pop_request(group, "T", most, poll)).await;
+    messages(group, &response)
 }
 
 fn change<'a>(group: &'a str, message: &'a PoppedMessage) -> [(&'a str, &'a str); 5] {
@@ -133,8 +138,8 @@ pub(crate) fn bodies(messages: &[PoppedMessage]) -> Vec<&str> {
 
 async fn committed(rig: &TestCluster, group: &str, queue: &str) -> String {
     let fields = [("consumerGroup", group), ("topic", "T"), ("queueId", queue)];
-    let answer = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
-    answer.ext("offset").unwrap().to_owned()
+    let response = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
+    response.ext("offset").unwrap().to_owned()
 }
 
 async fn rig(clock: &Arc<AdjustableClock>) -> TestCluster {
@@ -234,14 +239,14 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
 /// Clients learn late of a new leader, and acknowledge where they got a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let config = |id: i64, role| BrokerConfig {
         broker_name: "broker-a".to_owned(),
         broker_id: id,
         broker_role: role,
         namesrv_addr: names.address().to_string(),
-        ..small(&folder.path().join(id.to_string()))
+        ..small(&directory.path().join(id.to_string()))
     };
     let master = start(config(0, BrokerRole::AsyncMaster)).await;
     let slave = start(config(1, BrokerRole::Slave)).await;
@@ -272,8 +277,8 @@ async fn leases_survive_a_restart() {
     }
     let first = pop(&rig.admin, "G", "3", LONG).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
     // The consumer goes on with what it has, and nobody gets it a second time.
     acknowledge(&rig.admin, "G", &first[1]).await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["3"]);
@@ -323,11 +328,11 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
     let extended = async |message: &PoppedMessage, time: &str| {
         let mut fields = change("G", message).to_vec();
         fields.push(("invisibleTime", time));
-        let answer = rig
+        let response = rig
             .admin
             .ok(code::CHANGE_MESSAGE_INVISIBLETIME, &fields)
             .await;
-        let field = |name| answer.ext(name).unwrap().to_owned();
+        let field = |name| response.ext(name).unwrap().to_owned();
         let (offset, queue) = (&message.offset, &message.queue);
         let (time, invisible, revive) =
             (field("popTime"), field("invisibleTime"), field("reviveQid"));
@@ -371,18 +376,23 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
         )
     };
     // All but the last message.
-    let answer = rig
+    let response = rig
         .admin
         .with_body(code::BATCH_ACK_MESSAGE, body("////fw=="))
         .await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
     assert_eq!(
         (records() - before, &*committed(&rig, "G", "0").await),
         (1, "31")
     );
     for (wrong, expected) in [(r#"{"acks":[]}"#.to_owned(), 208), (body("?"), 1)] {
-        let answer = rig.admin.with_body(code::BATCH_ACK_MESSAGE, wrong).await;
-        assert_eq!(answer.code, expected);
+        let response = rig.admin.with_body(code::BATCH_ACK_MESSAGE, wrong).await;
+        assert_eq!(response.code, expected);
     }
     rig.stop().await;
 }
@@ -404,7 +414,7 @@ async fn an_ordered_group_gets_the_next_messages_when_the_last_are_done() {
     assert_eq!(bodies(&first), ["0", "1"]);
     assert!(first[0].handle.contains(" 999 "), "{}", first[0].handle);
     assert!(pop("b", "0").await.is_empty());
-    // The consumer repeats its attempt, because it did not get the answer.
+    // The consumer repeats its attempt, because it did not get the response.
     let again = pop("a", LONG).await;
     assert_eq!((bodies(&again), again[0].times), (vec!["0", "1"], 0));
     acknowledge(&rig.admin, "G", &first[1]).await;
@@ -495,14 +505,14 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
     rig.admin
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
         .await;
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
     assert_eq!(pop(&rig.admin, "G", "32", LONG).await.len(), 4);
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
+async fn what_cannot_be_served_is_refused_with_the_code_of_upstream() {
     let clock = Arc::new(AdjustableClock::default());
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "x", "").await;
@@ -514,8 +524,12 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
         ("exp", "||", 23),
         ("bornTime", "1", 210),
     ] {
-        let answer = rig.admin.send(altered(name, value)).await;
-        assert_eq!(answer.code, expected, "{name}={value}: {:?}", answer.remark);
+        let response = rig.admin.send(altered(name, value)).await;
+        assert_eq!(
+            response.code, expected,
+            "{name}={value}: {:?}",
+            response.remark
+        );
     }
     let found = pop(&rig.admin, "G", "1", LONG).await.remove(0);
     for (handle, topic, offset, expected) in [
@@ -532,11 +546,11 @@ async fn what_cannot_be_served_is_refused_with_the_code_of_the_original() {
             offset: offset.to_owned(),
             ..found.clone()
         };
-        let answer = rig
+        let response = rig
             .admin
             .call(code::ACK_MESSAGE, &change("G", &message))
             .await;
-        assert_eq!(answer.code, expected, "{handle} {topic} {offset}");
+        assert_eq!(response.code, expected, "{handle} {topic} {offset}");
     }
     assert_eq!(committed(&rig, "G", "0").await, "0");
     rig.stop().await;
@@ -557,16 +571,16 @@ async fn consumers_can_ask_before_they_pop() {
     let later = async {
         let held = &rig.broker.state.held;
         until("the request waits", || held.waiting_pops("G", "T", 0) == 1).await;
-        let answer = rig.admin.send(asked(code::POLLING_INFO, &[])).await;
-        assert_eq!(answer.ext("pollingNum"), Some("1"));
+        let response = rig.admin.send(asked(code::POLLING_INFO, &[])).await;
+        assert_eq!(response.ext("pollingNum"), Some("1"));
         rig.admin.produce("T", 0, "x", "").await;
     };
-    let (answer, ()) = tokio::join!(woken, later);
-    assert_eq!(answer.ext("hasMsg"), Some("true"));
+    let (response, ()) = tokio::join!(woken, later);
+    assert_eq!(response.ext("hasMsg"), Some("true"));
     let peek = asked(code::PEEK_MESSAGE, &[("maxMsgNums", "2")]);
     for _ in 0..2 {
-        let answer = rig.admin.send(peek.clone()).await;
-        assert_eq!((answer.code, records(&answer.body).count()), (0, 1));
+        let response = rig.admin.send(peek.clone()).await;
+        assert_eq!((response.code, records(&response.body).count()), (0, 1));
     }
     assert_eq!(pop(&rig.admin, "G", "1", LONG).await.len(), 1);
     let none = asked(code::NOTIFICATION, &[("pollTime", "1"), ("bornTime", "0")]);
@@ -587,8 +601,8 @@ async fn the_broker_says_who_pops() {
         let body = format!(
             r#"{{"clientId":"c","consumerGroup":"G","messageModel":"CLUSTERING","strategyName":"AVG","topic":"{topic}"}}"#
         );
-        let answer = rig.admin.with_body(code::QUERY_ASSIGNMENT, body).await;
-        String::from_utf8(answer.body.to_vec()).unwrap()
+        let response = rig.admin.with_body(code::QUERY_ASSIGNMENT, body).await;
+        String::from_utf8(response.body.to_vec()).unwrap()
     };
     assert!(assigned("T").await.contains(r#""queueId":1"#));
     let mode = |topic: &str, mode: &str| {
@@ -629,9 +643,9 @@ impl Clock for JumpingClock {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let clock = Arc::new(JumpingClock::default());
-    let mut config = small(folder.path());
+    let mut config = small(directory.path());
     config.broker_name = "broker-a".to_owned();
     let settings = config.validate().unwrap();
     let same_clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -806,7 +820,11 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
     let fields = [("groupName", "G"), ("cleanOffset", "true")];
     rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
     state.metadata.saver.flush();
-    let saved = std::fs::read_to_string(rig.folder.path().join("store/config/consumerOffset.json"));
+    let saved = std::fs::read_to_string(
+        rig.directory
+            .path()
+            .join("store/config/consumerOffset.json"),
+    );
     assert!(!saved.unwrap().contains("T@G"));
     assert_eq!(state.store.max_offset("%RETRY%G_T", 0), 0);
     rig.stop().await;

@@ -40,8 +40,8 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let (producer, consumer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer
         .client
@@ -60,10 +60,10 @@ async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_finds_the_producer_through_any_master() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = name_server(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let names = name_server(directory.path()).await;
     let master = async |name: &str| {
-        let mut config = small(&folder.path().join(name));
+        let mut config = small(&directory.path().join(name));
         config.broker_name = name.to_owned();
         config.namesrv_addr = names.address().to_string();
         let broker = start(config).await;
@@ -85,10 +85,15 @@ async fn a_reply_finds_the_producer_through_any_master() {
     assert_eq!(producer.call(heartbeat).await.code, response_code::SUCCESS);
 
     for (broker, body) in [(&knows, "directly"), (&other, "passed on")] {
-        let answer = TestClient::of(broker)
+        let response = TestClient::of(broker)
             .call(reply("10.0.0.1@asks", body))
             .await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
         let pushed = received.lock().pop().unwrap();
         assert_eq!(pushed.code, request_code::PUSH_REPLY_MESSAGE_TO_CLIENT);
         assert_eq!(&pushed.body[..], body.as_bytes());
@@ -99,10 +104,10 @@ async fn a_reply_finds_the_producer_through_any_master() {
         let queue = broker.state.store.find_queue("test_REPLY_TOPIC", 0);
         assert_eq!(queue.unwrap().max_offset(), 1);
     }
-    let answer = TestClient::of(&other).call(reply("nobody", "")).await;
-    assert_eq!(answer.code, response_code::SYSTEM_ERROR);
+    let response = TestClient::of(&other).call(reply("nobody", "")).await;
+    assert_eq!(response.code, response_code::SYSTEM_ERROR);
     let remark = "push reply message fail, channel of <nobody> not found.";
-    assert_eq!(answer.remark.as_deref(), Some(remark));
+    assert_eq!(response.remark.as_deref(), Some(remark));
     knows.shutdown().await;
     other.shutdown().await;
 }

@@ -21,12 +21,12 @@ pub(crate) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
     }
 }
 
-pub(crate) async fn name_server(folder: &Path) -> NameServer {
+pub(crate) async fn name_server(directory: &Path) -> NameServer {
     let config = NamesrvConfig {
         bind_address: "127.0.0.1".to_owned(),
         listen_port: 0,
         http_port: 0,
-        kv_config_path: folder.join("kvConfig.json"),
+        kv_config_path: directory.join("kvConfig.json"),
         ..NamesrvConfig::default()
     };
     NameServer::start(config).await.unwrap()
@@ -131,7 +131,7 @@ pub(crate) fn pull(
         .with_ext("expressionType", "TAG")
 }
 
-/// The value of a series in the answer of `/metrics`: the first with this name that has all these labels, such as
+/// The value of a series in the response of `/metrics`: the first with this name that has all these labels, such as
 /// `topic="T"`.
 pub(crate) fn metric(metrics: &str, name: &str, labels: &[&str]) -> Option<f64> {
     let line = metrics.lines().find(|line| {

@@ -1,4 +1,4 @@
-//! Folders of earlier brokers whose tables do not fit their log, or whose topics need another kind of storage.
+//! Directories of earlier brokers whose tables do not fit their log, or whose topics need another kind of storage.
 
 use std::fs;
 use std::path::Path;
@@ -20,8 +20,8 @@ async fn send(client: &TestClient, properties: &str, body: &[u8]) {
 }
 
 async fn body_at(client: &TestClient, offset: i64) -> Vec<u8> {
-    let answer = client.call(pull("G", "T", 0, offset, "*", 20_000)).await;
-    let record = RecordView::parse(&answer.body).unwrap();
+    let response = client.call(pull("G", "T", 0, offset, "*", 20_000)).await;
+    let record = RecordView::parse(&response.body).unwrap();
     record.body.to_vec()
 }
 
@@ -30,19 +30,19 @@ async fn committed(client: &TestClient, topic: &str) -> Option<String> {
         .with_ext("consumerGroup", "G")
         .with_ext("topic", topic)
         .with_ext("queueId", "0");
-    let answer = client.call(request).await;
-    answer.ext("offset").map(str::to_owned)
+    let response = client.call(request).await;
+    response.ext("offset").map(str::to_owned)
 }
 
 /// The log was removed and `config/` kept, or `config/` came from another cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_beyond_an_empty_log_lose_no_message() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let delays = r#"{"dataVersion":{"counter":1},"offsetTable":{1:100,2:100}}"#;
-    write_config(folder.path(), "delayOffset.json", delays);
+    write_config(directory.path(), "delayOffset.json", delays);
     let offsets = r#"{"offsetTable":{"T@G":{0:100},"%RETRY%G@G":{0:3}}}"#;
-    write_config(folder.path(), "consumerOffset.json", offsets);
-    let broker = start(small(folder.path())).await;
+    write_config(directory.path(), "consumerOffset.json", offsets);
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("0"));
     assert_eq!(committed(&client, "%RETRY%G").await.as_deref(), Some("0"));
@@ -56,17 +56,17 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
 /// The same for messages with a delivery time. Their progress is in `timers/` and, for Apache's broker, in `config/`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timer_progress_beyond_an_empty_log_loses_no_message() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let in_a_moment = "TIMER_DELAY_MS\u{1}1\u{2}";
     for lost in [
         &[][..],
         &["commitlog", "consumequeue"],
         &["commitlog", "consumequeue", "timers"],
     ] {
-        for folder in lost.iter().map(|name| folder.path().join(name)) {
-            fs::remove_dir_all(folder).unwrap();
+        for directory in lost.iter().map(|name| directory.path().join(name)) {
+            fs::remove_dir_all(directory).unwrap();
         }
-        let broker = start(small(folder.path())).await;
+        let broker = start(small(directory.path())).await;
         let client = TestClient::of(&broker);
         for (offset, body) in [(0, b"first"), (1, b"other")] {
             send(&client, in_a_moment, body).await;
@@ -78,15 +78,15 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_whose_settings_were_lost_are_known_at_the_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     send(&TestClient::of(&broker), "", b"a").await;
     assert_eq!(broker.state.topics_without_settings(), [""; 0]);
     broker.shutdown().await;
     for file in ["topics.json", "topics.json.bak"] {
-        write_config(folder.path(), file, "");
+        write_config(directory.path(), file, "");
     }
-    let broker = start(small(folder.path())).await;
+    let broker = start(small(directory.path())).await;
     assert_eq!(broker.state.topics_without_settings(), ["T"]);
     broker.shutdown().await;
 }
@@ -94,14 +94,14 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
 /// A consumer keeps its offset in memory while its master restarts without the messages that it had read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     for body in [b"a", b"b"] {
         send(&client, "", body).await;
     }
     broker.shutdown().await;
-    let broker = start(small(folder.path())).await;
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     for body in [b"c", b"d", b"e"] {
         send(&client, "", body).await;
@@ -110,9 +110,9 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
         let request = pull("TOOLS_CONSUMER", "T", 0, 100, "*", 0)
             .with_ext("sysFlag", flags)
             .with_ext("commitOffset", committed);
-        let answer = client.call(request).await;
-        assert_eq!(answer.code, response_code::PULL_OFFSET_MOVED);
-        answer.ext("nextBeginOffset").map(str::to_owned)
+        let response = client.call(request).await;
+        assert_eq!(response.code, response_code::PULL_OFFSET_MOVED);
+        response.ext("nextBeginOffset").map(str::to_owned)
     };
     let (subscription, with_commit) = ("4", "5");
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
@@ -125,21 +125,21 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
 /// The log was replaced by an older copy, or lost its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     send(&client, "", b"plain").await;
     send(&client, "DELAY\u{1}1\u{2}", b"delayed").await;
     assert_eq!(body_at(&client, 1).await, b"delayed");
     broker.shutdown().await;
     write_config(
-        folder.path(),
+        directory.path(),
         "delayOffset.json",
         r#"{"offsetTable":{1:100}}"#,
     );
     let offsets = r#"{"offsetTable":{"T@G":{0:100}}}"#;
-    write_config(folder.path(), "consumerOffset.json", offsets);
-    let broker = start(small(folder.path())).await;
+    write_config(directory.path(), "consumerOffset.json", offsets);
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("2"));
     send(&client, "DELAY\u{1}1\u{2}", b"next").await;
@@ -150,8 +150,8 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_that_need_another_kind_of_storage_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = start(small(folder.path())).await;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start(small(directory.path())).await;
     let client = TestClient::of(&broker);
     let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
         .with_ext("topic", "batches")
@@ -168,15 +168,15 @@ async fn topics_that_need_another_kind_of_storage_are_refused() {
 
     let topics = r#"{"dataVersion":{"counter":1},"topicConfigTable":{"batches":{"attributes":{"queue.type":"BatchCQ"},
         "perm":6,"readQueueNums":1,"writeQueueNums":1,"topicName":"batches"}}}"#;
-    write_config(folder.path(), "topics.json", topics);
-    let config = small(folder.path()).validate().unwrap();
+    write_config(directory.path(), "topics.json", topics);
+    let config = small(directory.path()).validate().unwrap();
     let error = Broker::start(config).await.unwrap_err().to_string();
     assert!(
         error.contains("topics.json cannot be taken over: topic batches has queue.type"),
         "{error}"
     );
-    // The earlier broker can use the folder again, as after an orderly stop.
-    assert!(!folder.path().join("abort").exists());
-    let kept = fs::read_to_string(folder.path().join("config/topics.json")).unwrap();
+    // The earlier broker can use the directory again, as after an orderly stop.
+    assert!(!directory.path().join("abort").exists());
+    let kept = fs::read_to_string(directory.path().join("config/topics.json")).unwrap();
     assert_eq!(kept, topics);
 }

@@ -58,18 +58,18 @@ fn acl(name: &str, entries: &[(&str, &str, &str)]) -> AclInfo {
 
 /// The reason of a refusal; empty if the request succeeded.
 async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
-    let answer = client.call(request).await;
-    match answer.code {
+    let response = client.call(request).await;
+    match response.code {
         response_code::SUCCESS | response_code::PULL_NOT_FOUND => String::new(),
-        response_code::NO_PERMISSION => answer.remark.unwrap(),
-        other => panic!("{other}: {:?}", answer.remark),
+        response_code::NO_PERMISSION => response.remark.unwrap(),
+        other => panic!("{other}: {:?}", response.remark),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = || secured(small(folder.path()));
+    let directory = tempfile::tempdir().unwrap();
+    let config = || secured(small(directory.path()));
     let broker = start(config()).await;
     let send = |topic: &str| message(topic, 0, 1, "", b"body");
     let unsigned = refusal(&TestClient::of(&broker), send("orders")).await;
@@ -170,8 +170,8 @@ fn acl_as_answered() -> AclInfo {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir: &Path = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let dir: &Path = directory.path();
     let first = start(secured(master(dir, "ASYNC_MASTER"))).await;
     let second = start(secured(slave(dir, 1))).await;
     points_at(&second, &first);

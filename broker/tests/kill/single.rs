@@ -56,9 +56,9 @@ async fn a_topic_that_an_acknowledged_send_made_is_there_after_a_kill() {
         let (conf, address) = conf_in(dir.path(), "ASYNC_FLUSH");
         let broker = BrokerProcess::start(&conf, None);
         let client = RemotingClient::default();
-        let answer = client.invoke(&address, message("first"), CALL_LIMIT).await;
-        let answer = answer.unwrap();
-        assert!(place(&answer).is_some(), "{:?}", answer.remark);
+        let response = client.invoke(&address, message("first"), CALL_LIMIT).await;
+        let response = response.unwrap();
+        assert!(place(&response).is_some(), "{:?}", response.remark);
         broker.kill();
         let _broker = BrokerProcess::start(&conf, None);
         let found = read_all(&address).await;
@@ -97,8 +97,8 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         message
             .ext_fields
             .insert("properties".to_owned(), properties);
-        let answer = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
-        assert!(place(&answer).is_some(), "{:?}", answer.remark);
+        let response = client.invoke(&address, message, CALL_LIMIT).await.unwrap();
+        assert!(place(&response).is_some(), "{:?}", response.remark);
     }
     let arrived = async || {
         let found = read_all(&address).await;

@@ -1,4 +1,4 @@
-{{- /* Helm installs what is in a chart's folder `crds` but never updates it. As templates the definitions are updated, and the annotation keeps them, with all objects, when the chart is uninstalled. */}}
+{{- /* Helm installs what is in a chart's directory `crds` but never updates it. As templates the definitions are updated, and the annotation keeps them, with all objects, when the chart is uninstalled. */}}
 {{- if .Values.crds.install }}
 {{- range $path, $_ := .Files.Glob "files/*.yaml" }}
 {{- $crd := $.Files.Get $path | fromYaml }}

@@ -38,8 +38,9 @@ impl AdminClient {
         }
         let source = self.topic_configs(from).await?.topic_config_table;
         let there = self.topic_configs(to).await?.topic_config_table;
-        let wanted = topics.iter();
-        let wanted = wanted.filter_map(|name| Some(merged(source.get(name)?, there.get(name))));
+        let wanted = topics
+            .iter()
+            .filter_map(|name| Some(merged(source.get(name)?, there.get(name))));
         for rows in wanted.collect::<Vec<_>>().chunks(BATCH_SIZE) {
             let list = CreateTopicListRequestBody {
                 topic_config_list: rows.to_vec(),

@@ -1,5 +1,5 @@
 //! Typed functions for administrative requests to name servers and brokers, used by the operator and the command line.
-//! Each call sends a request and waits for its answer; nothing is cached.
+//! Each call sends a request and waits for its response; nothing is cached.
 
 mod copy_metadata;
 mod metadata;
@@ -88,7 +88,7 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// The response code, if there was an answer.
+    /// The response code, if there was a response.
     pub fn code(&self) -> Option<i32> {
         match self {
             AdminError::Refused { code, .. } => Some(*code),
@@ -254,7 +254,7 @@ impl AdminClient {
         Ok(addresses)
     }
 
-    /// Sends a request to one address and returns the answer, whatever its code.
+    /// Sends a request to one address and returns the response, whatever its code.
     pub async fn invoke(&self, address: &str, request: RemotingCommand) -> Result<RemotingCommand> {
         // Names and values of the fields follow the conventions of OpenTelemetry for clients.
         let span = tracing::debug_span!(
@@ -263,20 +263,20 @@ impl AdminClient {
             otel.kind = "client",
             server.address = address,
         );
-        let answer = self.client.invoke(address, request, self.timeout);
-        Ok(answer.instrument(span).await?)
+        let response = self.client.invoke(address, request, self.timeout);
+        Ok(response.instrument(span).await?)
     }
 
-    /// Sends a request to one address. An answer with another code than success is an error.
+    /// Sends a request to one address. A response with another code than success is an error.
     pub async fn call(&self, address: &str, request: RemotingCommand) -> Result<RemotingCommand> {
-        let answer = self.invoke(address, request).await?;
-        if answer.is_success() {
-            return Ok(answer);
+        let response = self.invoke(address, request).await?;
+        if response.is_success() {
+            return Ok(response);
         }
         Err(AdminError::Refused {
             address: address.to_owned(),
-            code: answer.code,
-            remark: answer.remark.unwrap_or_default(),
+            code: response.code,
+            remark: response.remark.unwrap_or_default(),
         })
     }
 
@@ -289,7 +289,7 @@ impl AdminClient {
         for address in self.name_server_addresses().await? {
             let address = address.to_string();
             match self.call(&address, request.clone()).await {
-                Ok(answer) => return Ok((address, answer)),
+                Ok(response) => return Ok((address, response)),
                 Err(error @ AdminError::Invoke(_)) => last = error,
                 Err(error) => return Err(error),
             }
@@ -303,11 +303,11 @@ impl AdminClient {
         &self,
         request: RemotingCommand,
     ) -> Result<Vec<RemotingCommand>> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut failure = None;
         for address in self.name_server_addresses().await? {
             match self.call(&address.to_string(), request.clone()).await {
-                Ok(answer) => answers.push(answer),
+                Ok(response) => responses.push(response),
                 Err(error) => {
                     failure.get_or_insert(error);
                 }
@@ -315,13 +315,13 @@ impl AdminClient {
         }
         match failure {
             Some(error) => Err(error),
-            None => Ok(answers),
+            None => Ok(responses),
         }
     }
 
     async fn name_server_json<T: DeserializeOwned>(&self, request: RemotingCommand) -> Result<T> {
-        let (address, answer) = self.call_name_server(request).await?;
-        body(&address, &answer)
+        let (address, response) = self.call_name_server(request).await?;
+        body(&address, &response)
     }
 
     async fn json<T: DeserializeOwned>(
@@ -329,20 +329,21 @@ impl AdminClient {
         address: &str,
         request: RemotingCommand,
     ) -> Result<T> {
-        let answer = self.call(address, request).await?;
-        body(address, &answer)
+        let response = self.call(address, request).await?;
+        body(address, &response)
     }
 
-    /// The body of an answer that may have none.
+    /// The body of a response that may have none.
     async fn optional_json<T: DeserializeOwned>(
         &self,
         address: &str,
         request: RemotingCommand,
     ) -> Result<Option<T>> {
-        let answer = self.call(address, request).await?;
-        match answer.body.is_empty() {
-            true => Ok(None),
-            false => body(address, &answer).map(Some),
+        let response = self.call(address, request).await?;
+        if response.body.is_empty() {
+            Ok(None)
+        } else {
+            body(address, &response).map(Some)
         }
     }
 
@@ -351,8 +352,8 @@ impl AdminClient {
         address: &str,
         request: RemotingCommand,
     ) -> Result<T> {
-        let answer = self.call(address, request).await?;
-        header(address, &answer)
+        let response = self.call(address, request).await?;
+        header(address, &response)
     }
 
     /// Reads a whole table page by page. Brokers without paging send it at once. Returns `None` if the table still has
@@ -375,15 +376,17 @@ impl AdminClient {
                 .with_ext(paged.from, from.to_string())
                 .with_ext("dataVersion", version.unwrap_or_default())
                 .with_ext(paged.most, most.to_string());
-            let answer = self.call(broker, request).await?;
-            let (version, rows) = rows(body(broker, &answer)?);
+            let response = self.call(broker, request).await?;
+            let (version, rows) = rows(body(broker, &response)?);
             if Some(version) == known {
                 return Ok(None);
             }
             let next = pages.add(TablePage {
                 version,
                 rows,
-                total: answer.ext(paged.total).and_then(|total| total.parse().ok()),
+                total: response
+                    .ext(paged.total)
+                    .and_then(|total| total.parse().ok()),
             });
             most = PAGE_SIZE;
             match next {
@@ -405,19 +408,19 @@ fn request(code: i32, header: &impl Serialize) -> RemotingCommand {
     RemotingCommand::request(code).with_header(header)
 }
 
-fn header<T: DeserializeOwned>(address: &str, answer: &RemotingCommand) -> Result<T> {
-    answer.header().map_err(|source| AdminError::Header {
+fn header<T: DeserializeOwned>(address: &str, response: &RemotingCommand) -> Result<T> {
+    response.header().map_err(|source| AdminError::Header {
         address: address.to_owned(),
         source,
     })
 }
 
 /// Parses a body. A missing one counts as an empty object, because some of upstream's handlers answer without a body.
-fn body<T: DeserializeOwned>(address: &str, answer: &RemotingCommand) -> Result<T> {
-    let text: &[u8] = if answer.body.is_empty() {
+fn body<T: DeserializeOwned>(address: &str, response: &RemotingCommand) -> Result<T> {
+    let text: &[u8] = if response.body.is_empty() {
         b"{}"
     } else {
-        &answer.body
+        &response.body
     };
     json::from_slice(text).map_err(|source| AdminError::Body {
         address: address.to_owned(),
@@ -425,8 +428,8 @@ fn body<T: DeserializeOwned>(address: &str, answer: &RemotingCommand) -> Result<
     })
 }
 
-fn parse_properties(address: &str, answer: &RemotingCommand) -> Result<BTreeMap<String, String>> {
-    let parsed = Properties::parse(&answer.body).map_err(|source| AdminError::Properties {
+fn parse_properties(address: &str, response: &RemotingCommand) -> Result<BTreeMap<String, String>> {
+    let parsed = Properties::parse(&response.body).map_err(|source| AdminError::Properties {
         address: address.to_owned(),
         source,
     })?;
@@ -444,8 +447,8 @@ fn properties_text(changes: &BTreeMap<String, String>) -> String {
     )
 }
 
-fn messages(address: &str, answer: &RemotingCommand) -> Result<Vec<MessageExt>> {
-    records(&answer.body)
+fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>> {
+    records(&response.body)
         .map(|record| {
             record
                 .map(|record| MessageExt::from(&record))
@@ -548,8 +551,8 @@ impl AdminClient {
             },
         );
         match self.call_name_server(request).await {
-            Ok((address, answer)) => {
-                Ok(header::<GetKvConfigResponseHeader>(&address, &answer)?.value)
+            Ok((address, response)) => {
+                Ok(header::<GetKvConfigResponseHeader>(&address, &response)?.value)
             }
             Err(error) if error.code() == Some(response_code::QUERY_NOT_FOUND) => Ok(None),
             Err(error) => Err(error),
@@ -627,8 +630,9 @@ impl AdminClient {
             broker_name: broker_name.to_owned(),
         };
         let request = request(request_code::WIPE_WRITE_PERM_OF_BROKER, &header);
-        let answer: WipeWritePermOfBrokerResponseHeader = self.header(name_server, request).await?;
-        Ok(answer.wipe_topic_count)
+        let response: WipeWritePermOfBrokerResponseHeader =
+            self.header(name_server, request).await?;
+        Ok(response.wipe_topic_count)
     }
 
     /// Restores the write permission, on one name server. Returns the number of changed topics.
@@ -637,8 +641,9 @@ impl AdminClient {
             broker_name: broker_name.to_owned(),
         };
         let request = request(request_code::ADD_WRITE_PERM_OF_BROKER, &header);
-        let answer: AddWritePermOfBrokerResponseHeader = self.header(name_server, request).await?;
-        Ok(answer.add_topic_count)
+        let response: AddWritePermOfBrokerResponseHeader =
+            self.header(name_server, request).await?;
+        Ok(response.add_topic_count)
     }
 
     /// Removes a broker from the tables of every name server.
@@ -681,13 +686,13 @@ impl AdminClient {
     }
 
     pub async fn name_server_config(&self, name_server: &str) -> Result<BTreeMap<String, String>> {
-        let answer = self
+        let response = self
             .call(
                 name_server,
                 RemotingCommand::request(request_code::GET_NAMESRV_CONFIG),
             )
             .await?;
-        parse_properties(name_server, &answer)
+        parse_properties(name_server, &response)
     }
 
     pub async fn update_name_server_config(
@@ -718,22 +723,22 @@ impl AdminClient {
     }
 
     pub async fn broker_config(&self, broker: &str) -> Result<ReportedConfig> {
-        let answer = self
+        let response = self
             .call(
                 broker,
                 RemotingCommand::request(request_code::GET_BROKER_CONFIG),
             )
             .await?;
-        let header: GetBrokerConfigResponseHeader = header(broker, &answer)?;
+        let header: GetBrokerConfigResponseHeader = header(broker, &response)?;
         Ok(ReportedConfig {
-            values: parse_properties(broker, &answer)?,
+            values: parse_properties(broker, &response)?,
             config_hash: header.config_hash,
             version: header.version,
-            remark: answer.remark,
+            remark: response.remark,
         })
     }
 
-    /// Changes keys in the running broker. Returns the remark of the answer, which says whether the change survives a
+    /// Changes keys in the running broker. Returns the remark of the response, which says whether the change survives a
     /// restart.
     pub async fn update_broker_config(
         &self,
@@ -1175,8 +1180,8 @@ impl AdminClient {
             committed: None,
         };
         let request = request(request_code::GET_MAX_OFFSET, &header);
-        let answer: GetMaxOffsetResponseHeader = self.header(broker, request).await?;
-        Ok(answer.offset)
+        let response: GetMaxOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
     }
 
     pub async fn min_offset(&self, broker: &str, topic: &str, queue_id: i32) -> Result<i64> {
@@ -1185,8 +1190,8 @@ impl AdminClient {
             queue_id,
         };
         let request = request(request_code::GET_MIN_OFFSET, &header);
-        let answer: GetMinOffsetResponseHeader = self.header(broker, request).await?;
-        Ok(answer.offset)
+        let response: GetMinOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
     }
 
     pub async fn search_offset(
@@ -1203,8 +1208,8 @@ impl AdminClient {
             boundary_type: None,
         };
         let request = request(request_code::SEARCH_OFFSET_BY_TIMESTAMP, &header);
-        let answer: SearchOffsetResponseHeader = self.header(broker, request).await?;
-        Ok(answer.offset)
+        let response: SearchOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
     }
 
     /// The committed offset of a group; `None` if there is none.
@@ -1226,7 +1231,7 @@ impl AdminClient {
             .header::<QueryConsumerOffsetResponseHeader>(broker, request)
             .await
         {
-            Ok(answer) => Ok(Some(answer.offset)),
+            Ok(response) => Ok(Some(response.offset)),
             Err(error) if error.code() == Some(response_code::QUERY_NOT_FOUND) => Ok(None),
             Err(error) => Err(error),
         }
@@ -1371,10 +1376,10 @@ impl AdminClient {
             topic: None,
             offset,
         };
-        let answer = self
+        let response = self
             .call(broker, request(request_code::VIEW_MESSAGE_BY_ID, &header))
             .await?;
-        Ok(messages(broker, &answer)?.into_iter().next())
+        Ok(messages(broker, &response)?.into_iter().next())
     }
 
     /// Messages with this key or unique key. The broker compares only hashes, so other keys are removed here.
@@ -1395,20 +1400,20 @@ impl AdminClient {
             end_timestamp: between_ms.1,
             unique_key_query: Some(unique),
         };
-        let answer = self
+        let response = self
             .invoke(broker, request(request_code::QUERY_MESSAGE, &header))
             .await?;
-        if answer.code == response_code::QUERY_NOT_FOUND {
+        if response.code == response_code::QUERY_NOT_FOUND {
             return Ok(Vec::new());
         }
-        if !answer.is_success() {
+        if !response.is_success() {
             return Err(AdminError::Refused {
                 address: broker.to_owned(),
-                code: answer.code,
-                remark: answer.remark.unwrap_or_default(),
+                code: response.code,
+                remark: response.remark.unwrap_or_default(),
             });
         }
-        let mut found = messages(broker, &answer)?;
+        let mut found = messages(broker, &response)?;
         found.retain(|message| {
             let value = |name| {
                 message
@@ -1467,20 +1472,20 @@ impl AdminClient {
             expression_type: Some("TAG".to_owned()),
             ..PullMessageRequestHeader::default()
         };
-        let answer = self
+        let response = self
             .invoke(broker, request(request_code::PULL_MESSAGE, &request_header))
             .await?;
-        match answer.code {
+        match response.code {
             response_code::SUCCESS
             | response_code::PULL_NOT_FOUND
             | response_code::PULL_RETRY_IMMEDIATELY
             | response_code::PULL_OFFSET_MOVED => {
-                Ok((messages(broker, &answer)?, header(broker, &answer)?))
+                Ok((messages(broker, &response)?, header(broker, &response)?))
             }
             code => Err(AdminError::Refused {
                 address: broker.to_owned(),
                 code,
-                remark: answer.remark.unwrap_or_default(),
+                remark: response.remark.unwrap_or_default(),
             }),
         }
     }

@@ -150,8 +150,9 @@ impl AdminClient {
             Some(_) => {}
         }
         let list = |row: Option<&MetadataFields>| -> Vec<Value> {
-            let list = row.and_then(|row| row.get(PERMISSIONS)?.as_array());
-            list.cloned().unwrap_or_default()
+            row.and_then(|row| row.get(PERMISSIONS)?.as_array())
+                .cloned()
+                .unwrap_or_default()
         };
         let (mut old, new) = (list(before), list(Some(after)));
         let subject = format!("{SUBJECT}{name}");
@@ -160,9 +161,11 @@ impl AdminClient {
             self.revoke(broker, &subject, None).await?;
             old.clear();
         }
-        let added = new.iter().filter(|entry| !old.contains(entry));
-        let added: Result<Vec<PolicyEntryInfo>> =
-            added.map(|entry| typed(broker, &fields(entry))).collect();
+        let added: Result<Vec<PolicyEntryInfo>> = new
+            .iter()
+            .filter(|entry| !old.contains(entry))
+            .map(|entry| typed(broker, &fields(entry)))
+            .collect();
         let added = added?;
         if !added.is_empty() {
             let policies = vec![PolicyInfo {
@@ -286,8 +289,8 @@ mod tests {
     #[test]
     fn only_changed_attributes_are_sent() {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            let pairs = pairs.iter();
             pairs
+                .iter()
                 .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
                 .collect()
         };

@@ -18,11 +18,11 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// `host:port` inside → the one outside. The keys are the addresses that brokers register, and those of their gRPC ports.
 pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
 
-/// The addresses of the masters, by broker name. While a group has no master, another replica stands in: it answers questions,
+/// The addresses of the masters, by broker name. While a group has no master, another replica stands in: it answers requests,
 /// and refuses changes with a reason, so nobody takes them for done.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
-    let addresses = brokers.iter();
-    addresses
+    brokers
+        .iter()
         .filter_map(|(name, data)| Some((name.clone(), address_of(data)?)))
         .collect()
 }
@@ -34,8 +34,8 @@ pub fn select_broker_addr(route: &TopicRouteData, broker_name: &str) -> Option<S
 }
 
 fn address_of(data: &BrokerData) -> Option<String> {
-    let master = data.broker_addrs.get(&MASTER_ID);
-    master
+    data.broker_addrs
+        .get(&MASTER_ID)
         .or_else(|| data.broker_addrs.values().next())
         .cloned()
 }

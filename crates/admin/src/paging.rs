@@ -63,9 +63,10 @@ impl<T> PageAssembler<T> {
             self.rows.clear();
             self.restarts += 1;
             if !whole {
-                return match self.restarts > MAX_RESTARTS {
-                    true => PagingStep::GiveUp,
-                    false => PagingStep::From(0),
+                return if self.restarts > MAX_RESTARTS {
+                    PagingStep::GiveUp
+                } else {
+                    PagingStep::From(0)
                 };
             }
         }

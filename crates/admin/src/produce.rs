@@ -51,26 +51,26 @@ pub async fn send_to(
     let request = RemotingCommand::request(request_code::SEND_MESSAGE)
         .with_header(&request_header)
         .with_body(body.to_vec());
-    let answer = admin
+    let response = admin
         .client()
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
-    let status = match answer.code {
+    let status = match response.code {
         response_code::SUCCESS => "SEND_OK",
         response_code::FLUSH_DISK_TIMEOUT
         | response_code::FLUSH_SLAVE_TIMEOUT
-        | response_code::SLAVE_NOT_AVAILABLE => response_code::name(answer.code),
+        | response_code::SLAVE_NOT_AVAILABLE => response_code::name(response.code),
         code => {
             return Err(AdminError::Refused {
                 address: address.to_owned(),
                 code,
-                remark: answer.remark.unwrap_or_default(),
+                remark: response.remark.unwrap_or_default(),
             });
         }
     };
     Ok(SendResult {
         status,
-        stored: header(address, &answer)?,
+        stored: header(address, &response)?,
     })
 }
 

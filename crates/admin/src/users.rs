@@ -14,7 +14,7 @@ pub enum SignInOutcome {
     Known,
     /// Name or secret is wrong, or the user is disabled.
     Refused,
-    /// The broker serves everybody who comes from here, so its answer proves nothing.
+    /// The broker serves everybody who comes from here, so its response proves nothing.
     Unchecked,
 }
 
@@ -99,7 +99,7 @@ impl AdminClient {
         if self.user(to, &user.username).await?.is_none() {
             self.create_user(to, user).await?;
         }
-        // The original ignores the status of a new user.
+        // Upstream ignores the status of a new user.
         self.update_user(to, user).await
     }
 

@@ -149,23 +149,24 @@ fn with_two_dashes(word: OsString) -> OsString {
 
 /// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts split it, too.
 fn split(word: OsString) -> Vec<OsString> {
-    let parts = word.to_str().and_then(|text| {
-        let (option, value) = text
-            .split_once('=')
-            .filter(|(option, _)| PROXY_OPTIONS.contains(option))
-            .or_else(|| text.trim().split_once(char::is_whitespace))?;
-        let known = [
-            FILE_OPTIONS,
-            ADDRESS_OPTIONS,
-            BROKER_CONFIG_OPTIONS,
-            PROXY_OPTIONS,
-        ];
-        known
-            .concat()
-            .contains(&option)
-            .then(|| vec![option.into(), value.trim().into()])
-    });
-    parts.unwrap_or_else(|| vec![word])
+    word.to_str()
+        .and_then(|text| {
+            let (option, value) = text
+                .split_once('=')
+                .filter(|(option, _)| PROXY_OPTIONS.contains(option))
+                .or_else(|| text.trim().split_once(char::is_whitespace))?;
+            let known = [
+                FILE_OPTIONS,
+                ADDRESS_OPTIONS,
+                BROKER_CONFIG_OPTIONS,
+                PROXY_OPTIONS,
+            ];
+            known
+                .concat()
+                .contains(&option)
+                .then(|| vec![option.into(), value.trim().into()])
+        })
+        .unwrap_or_else(|| vec![word])
 }
 
 /// Removes quotes that no shell has removed.
@@ -173,10 +174,12 @@ fn unquoted(word: OsString) -> OsString {
     let Some(text) = word.to_str().map(str::trim) else {
         return word;
     };
-    let inner = ['"', '\'']
+    ['"', '\'']
         .iter()
-        .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
-    inner.unwrap_or(text).trim().into()
+        .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote))
+        .unwrap_or(text)
+        .trim()
+        .into()
 }
 
 /// The path of a file. `file://`, `~` and environment variables are replaced, if no shell has done that.
@@ -227,8 +230,10 @@ mod tests {
             },
         )
         .unwrap();
-        let args = line.args[1..].iter();
-        let args = args.map(|a| a.to_str().unwrap().to_owned()).collect();
+        let args = line.args[1..]
+            .iter()
+            .map(|a| a.to_str().unwrap().to_owned())
+            .collect();
         (
             args,
             line.warnings,
@@ -237,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn start_lines_of_the_original_lose_what_has_no_effect() {
+    fn start_lines_of_upstream_lose_what_has_no_effect() {
         const FILE: &[&str] = &["-c", "b.conf"];
         const BOTH: &[&str] = &["-n", "a:9876;b:9876", "-c", "b.conf"];
         for (line, kept, warned) in [

@@ -323,9 +323,10 @@ impl TopicConfig {
 
     /// The number of queues to which clients may send.
     pub fn writable_queues(&self) -> i32 {
-        match self.writable() {
-            true => self.write_queue_nums,
-            false => 0,
+        if self.writable() {
+            self.write_queue_nums
+        } else {
+            0
         }
     }
 }
@@ -795,7 +796,7 @@ bodies! {
         pull_tps: f64,
     }
 
-    /// A client's answer to GET_CONSUMER_RUNNING_INFO (307).
+    /// A client's response to GET_CONSUMER_RUNNING_INFO (307).
     ConsumerRunningInfo {
         #[serde(skip_serializing_if = "Option::is_none")]
         jstack: Option<String>,
@@ -809,7 +810,7 @@ bodies! {
         user_consumer_info: Option<BTreeMap<String, String>>,
     }
 
-    /// A client's answer to CONSUME_MESSAGE_DIRECTLY (309).
+    /// A client's response to CONSUME_MESSAGE_DIRECTLY (309).
     ConsumeMessageDirectlyResult {
         auto_commit: bool,
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -13,7 +13,7 @@ use super::frame::{
 };
 use super::{HeaderView, LanguageCode, VERSION, response_code};
 
-/// The parts of a request that its answer must repeat.
+/// The parts of a request that its response must repeat.
 pub trait ReplyTarget {
     fn opaque(&self) -> i32;
     fn serialize_type(&self) -> SerializeType;
@@ -34,7 +34,7 @@ impl ReplyTarget for RemotingCommand {
     }
 }
 
-/// These parts alone, for answers that are sent later.
+/// These parts alone, for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplyKey {
     pub opaque: i32,
@@ -112,7 +112,7 @@ impl RemotingCommand {
         }
     }
 
-    /// Upstream's answer to an unknown request code. The space at the beginning is upstream's, too.
+    /// Upstream's response to an unknown request code. The space at the beginning is upstream's, too.
     pub fn not_supported(code: i32) -> Self {
         Self::error(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -153,7 +153,7 @@ impl RemotingCommand {
         self.with_body(text)
     }
 
-    /// Makes this the answer to `request`, with its opaque and header format. The answer to a oneway request keeps the
+    /// Makes this the response to `request`, with its opaque and header format. The response to a oneway request keeps the
     /// oneway bit, so that `Connection::send` drops it, whatever a handler returns.
     #[must_use]
     pub fn reply_to(mut self, request: &impl ReplyTarget) -> Self {
@@ -181,7 +181,7 @@ impl RemotingCommand {
         self.code == response_code::SUCCESS
     }
 
-    /// Whether this answers a oneway request and must not be sent.
+    /// Whether this responses a oneway request and must not be sent.
     pub fn is_oneway_response(&self) -> bool {
         self.flag & (FLAG_RESPONSE | FLAG_ONEWAY) == FLAG_RESPONSE | FLAG_ONEWAY
     }
@@ -259,7 +259,7 @@ impl RemotingCommand {
         self.body.len() > MAX_BODY
     }
 
-    /// Appends the frame with its length field. If an answer is too long for a frame, an error that says so is written
+    /// Appends the frame with its length field. If a response is too long for a frame, an error that says so is written
     /// instead.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.is_response() && self.is_too_long() {

@@ -309,7 +309,7 @@ headers! {
 /// Ext field of QUERY_MESSAGE (12) that restricts the search to unique keys.
 pub const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Ext fields that every answer to a send has.
+/// Ext fields that every response to a send has.
 pub const MSG_REGION: &str = "MSG_REGION";
 pub const TRACE_ON: &str = "TRACE_ON";
 

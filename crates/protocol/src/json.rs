@@ -42,7 +42,7 @@ pub enum QueueKeyStyle {
 }
 
 impl QueueKeyStyle {
-    /// The form for an answer to a program in this language.
+    /// The form for a response to a program in this language.
     pub fn for_language(language: LanguageCode) -> Self {
         match language {
             LanguageCode::Java | LanguageCode::Go => Self::Raw,

@@ -232,7 +232,7 @@ impl<'a> RecordView<'a> {
     }
 }
 
-/// The records in an answer to a pull. Ends after the first malformed one.
+/// The records in a response to a pull. Ends after the first malformed one.
 pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<RecordView<'_>, DecodeError>> {
     let mut rest = bytes;
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Pulls and their answers, read and written without a map.
+//! Pulls and their responses, read and written without a map.
 
 use std::borrow::Cow;
 
@@ -74,7 +74,7 @@ impl<'a> PullHeader<'a> {
     }
 }
 
-/// An answer to a pull, without its body.
+/// A response to a pull, without its body.
 #[derive(Clone, Copy, Debug)]
 pub struct PullResponse<'a> {
     pub opaque: i32,
@@ -90,7 +90,7 @@ pub struct PullResponse<'a> {
     pub group_sys_flag: i32,
 }
 
-/// Appends an answer to a pull, without its body. The caller then appends exactly `body_len` bytes of records.
+/// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes of records.
 pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, body_len: usize) {
     let mut frame = FrameWriter::begin(
         out,

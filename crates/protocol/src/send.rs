@@ -1,4 +1,4 @@
-//! Sends and their answers, read and written without maps and allocations.
+//! Sends and their responses, read and written without maps and allocations.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -138,7 +138,7 @@ impl<'a> SendHeader<'a> {
     }
 }
 
-/// An answer to a send.
+/// A response to a send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendResponse<'a> {
     pub opaque: i32,
@@ -155,7 +155,7 @@ pub struct SendResponse<'a> {
     pub trace_on: bool,
 }
 
-/// Appends an answer to a send. Region and trace switch are always included, because Java clients fail without them.
+/// Appends a response to a send. Region and trace switch are always included, because Java clients fail without them.
 pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     let mut frame = FrameWriter::begin(
         out,
@@ -183,7 +183,7 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     frame.end(0);
 }
 
-/// A prepared answer for the most frequent case: JSON, one message, success. The parts that are equal in all answers of
+/// A prepared response for the most frequent case: JSON, one message, success. The parts that are equal in all responses of
 /// a broker are encoded only once.
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
@@ -192,7 +192,7 @@ pub struct SendResponseTemplate {
     before_offset: Vec<u8>,
 }
 
-/// The end of an answer, put together here because each piece that is appended to a buffer costs a check and a call.
+/// The end of a response, put together here because each piece that is appended to a buffer costs a check and a call.
 struct ResponseTailBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
@@ -229,7 +229,7 @@ impl SendResponseTemplate {
         }
     }
 
-    /// Appends the answer for the message at `phy_offset`.
+    /// Appends the response for the message at `phy_offset`.
     pub fn encode(
         &self,
         out: &mut BytesMut,

@@ -179,8 +179,9 @@ pub(super) fn int_field<T: TryFrom<i64>>(
     name: &'static str,
     value: RawText<'_>,
 ) -> Result<T, HeaderError> {
-    let number = parse_int(value.bytes).and_then(|number| T::try_from(number).ok());
-    number.ok_or_else(|| invalid(name, value))
+    parse_int(value.bytes)
+        .and_then(|number| T::try_from(number).ok())
+        .ok_or_else(|| invalid(name, value))
 }
 
 #[cold]

@@ -322,7 +322,7 @@ fn the_header_structs_know_the_recorded_fields() {
                 $(code::$code => {
                     checked.insert($frame.code);
                     if $frame.is_request { check_header::<$request>($frame); }
-                    // Errors have no header, and neither has the answer to a pull with an outdated subscription.
+                    // Errors have no header, and neither has the response to a pull with an outdated subscription.
                     $(else if !$frame.recorded_ext().is_empty() { check_header::<$response>($frame); })?
                 })*
                 _ => {}

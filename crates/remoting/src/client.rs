@@ -60,8 +60,8 @@ impl Default for ClientConfig {
     }
 }
 
-/// Handles a request from the server. The returned answer is sent, unless the request is oneway. It runs on the
-/// connection's task and must not block; a slow answer can be sent later with [`Connection::send`].
+/// Handles a request from the server. The returned response is sent, unless the request is oneway. It runs on the
+/// connection's task and must not block; a slow response can be sent later with [`Connection::send`].
 pub type ServerRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
@@ -107,12 +107,12 @@ impl RemotingService for ClientCallbackService {
         out: &mut BytesMut,
     ) {
         let handler = self.handler.read().clone();
-        let answer = match handler {
+        let response = match handler {
             Some(handler) => handler(connection, request.to_command()),
             None => Some(RemotingCommand::not_supported(request.header.code)),
         };
-        if let Some(answer) = answer {
-            answer.reply_to(&request).encode(out);
+        if let Some(response) = response {
+            response.reply_to(&request).encode(out);
         }
     }
 }
@@ -171,7 +171,7 @@ impl RemotingClient {
         credentials.is_some_and(|credentials| credentials.access_key == user)
     }
 
-    /// Sends a request to `address` (`host:port`) and waits for the answer. The limit includes the time for opening a
+    /// Sends a request to `address` (`host:port`) and waits for the response. The limit includes the time for opening a
     /// connection.
     pub async fn invoke(
         &self,
@@ -190,7 +190,7 @@ impl RemotingClient {
         }
     }
 
-    /// Sends a request without an answer. Success means that it was queued.
+    /// Sends a request without a response. Success means that it was queued.
     pub async fn oneway(
         &self,
         address: &str,

@@ -48,7 +48,7 @@ const MAX_RETAINED_BUFFER: usize = 256 * 1024;
 /// Longest plausible frame. If another protocol's text is read as a length, the value is usually higher.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
-/// Why a call of [`Connection::invoke`] has no answer.
+/// Why a call of [`Connection::invoke`] has no response.
 #[derive(Debug, thiserror::Error)]
 pub enum InvokeError {
     #[error("no connection to {0}: {1}")]
@@ -291,7 +291,7 @@ impl Connection {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Bytes of this connection's requests whose answers are still waiting, as counted by the service.
+    /// Bytes of this connection's requests whose responses are still waiting, as counted by the service.
     pub fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Relaxed)
     }
@@ -302,7 +302,7 @@ impl Connection {
         outbox.frames.len() + outbox.unsent
     }
 
-    /// Counts a request whose answer has to wait.
+    /// Counts a request whose response has to wait.
     pub fn begin_waiting(&self, bytes: usize) {
         self.in_flight.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -321,7 +321,7 @@ impl Connection {
         }
     }
 
-    /// Sends or queues a frame. Returns false if the connection is closed. Answers to oneway requests are dropped.
+    /// Sends or queues a frame. Returns false if the connection is closed. Responses to oneway requests are dropped.
     pub fn send(&self, command: &RemotingCommand) -> bool {
         if command.is_oneway_response() {
             return self.is_open();
@@ -363,7 +363,7 @@ impl Connection {
         !full
     }
 
-    /// Sends a request without an answer.
+    /// Sends a request without a response.
     pub fn oneway(&self, command: RemotingCommand) -> bool {
         let mut command = command.oneway();
         command.opaque = self.next_opaque();
@@ -371,7 +371,7 @@ impl Connection {
         self.send(&command)
     }
 
-    /// Sends a request and waits for its answer. The connection assigns the opaque.
+    /// Sends a request and waits for its response. The connection assigns the opaque.
     pub async fn invoke(
         &self,
         mut command: RemotingCommand,
@@ -384,7 +384,7 @@ impl Connection {
         expected.response(timeout).await
     }
 
-    /// Prepares a request whose answer the caller will wait for. It must be sent afterwards, and only if the connection is
+    /// Prepares a request whose response the caller will wait for. It must be sent afterwards, and only if the connection is
     /// open: if it closes right before the entry is added, nobody else would remove it.
     pub(crate) fn register_pending(
         &self,
@@ -417,15 +417,15 @@ impl Connection {
         self.next_opaque.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn complete(&self, answer: RemotingCommand) {
-        let waiting = self.waiting.lock().remove(&answer.opaque);
+    pub(crate) fn complete(&self, response: RemotingCommand) {
+        let waiting = self.waiting.lock().remove(&response.opaque);
         match waiting {
             Some(waiting) => {
                 // The caller may have stopped waiting meanwhile.
-                let _ = waiting.send(answer);
+                let _ = waiting.send(response);
             }
             None => {
-                tracing::debug!(peer = %self.peer, opaque = answer.opaque, "got an answer without a waiting request");
+                tracing::debug!(peer = %self.peer, opaque = response.opaque, "got an answer without a waiting request");
             }
         }
     }
@@ -435,7 +435,7 @@ impl Connection {
     }
 }
 
-/// An answer that is waited for. Its entry is removed when the wait ends for any reason, so that timeouts do not fill the table.
+/// A response that is waited for. Its entry is removed when the wait ends for any reason, so that timeouts do not fill the table.
 pub(crate) struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
@@ -782,7 +782,7 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                 Poll::Pending => {}
             }
         }
-        // If the peer does not read its answers, the task stops reading from it. Further requests then wait in the
+        // If the peer does not read its responses, the task stops reading from it. Further requests then wait in the
         // peer's own socket.
         if self.output.len() <= self.config.outbox_limit && !self.stalled && self.draining.is_none()
         {

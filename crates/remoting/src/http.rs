@@ -1,7 +1,7 @@
 //! Probes and metrics over HTTP.
 //!
 //! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the broker's threads are
-//! busy or its disk hangs. [`HealthCheck`] provides the content of the answers. Only its metrics may block.
+//! busy or its disk hangs. [`HealthCheck`] provides the content of the responses. Only its metrics may block.
 
 use std::convert::Infallible;
 use std::io;
@@ -40,7 +40,7 @@ const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 /// Content type of the metrics.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The state of a process. The text of an error is the body of the answer.
+/// The state of a process. The text of an error is the body of the response.
 pub trait HealthCheck: Send + Sync + 'static {
     fn live(&self) -> Result<(), String>;
     fn ready(&self) -> Result<(), String>;
@@ -154,8 +154,10 @@ async fn accept_loop(
     let mut connections = JoinSet::new();
     let mut open: Vec<(IpAddr, AbortHandle)> = Vec::new();
     let collector = Arc::new(Semaphore::new(1));
-    let asked = given_up.as_ref().map(|g| g.asked.clone());
-    let asked = asked.unwrap_or_default();
+    let asked = given_up
+        .as_ref()
+        .map(|g| g.asked.clone())
+        .unwrap_or_default();
     loop {
         tokio::select! {
             biased;
@@ -298,7 +300,7 @@ mod tests {
         }
     }
 
-    /// Status and body of an answer.
+    /// Status and body of a response.
     fn get(address: SocketAddr, path: &str) -> (String, String) {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream
@@ -309,10 +311,10 @@ mod tests {
             "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let status = answer.split(' ').nth(1).unwrap().to_owned();
-        let body = answer.split("\r\n\r\n").nth(1).unwrap().to_owned();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let status = response.split(' ').nth(1).unwrap().to_owned();
+        let body = response.split("\r\n\r\n").nth(1).unwrap().to_owned();
         (status, body)
     }
 

@@ -1,5 +1,5 @@
 //! A client and a service in the same process. There is neither a socket nor a task between them: the task that sends a request
-//! serves it, too, and an answer goes directly to the task that waits for it.
+//! serves it, too, and a response goes directly to the task that waits for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub struct InProcessClient<S: RemotingService> {
     service: Arc<S>,
     /// What the service sees of the client.
     client: Arc<Connection>,
-    /// Has the requests that wait for answers.
+    /// Has the requests that wait for responses.
     waiting: Arc<Connection>,
     desk: Mutex<InProcessServerState<S::ConnectionState>>,
     idle: Duration,
@@ -54,8 +54,8 @@ impl<S: RemotingService> InProcessClient<S> {
             for command in commands(frames) {
                 if command.is_response() {
                     answered.complete(command);
-                } else if let Some(answer) = asked(&command) {
-                    client.complete(answer);
+                } else if let Some(response) = asked(&command) {
+                    client.complete(response);
                 }
             }
         };
@@ -78,7 +78,7 @@ impl<S: RemotingService> InProcessClient<S> {
         self.client.is_open()
     }
 
-    /// Lets the service handle a request. The result waits for the answer.
+    /// Lets the service handle a request. The result waits for the response.
     pub fn send_request(
         &self,
         mut command: RemotingCommand,
@@ -133,7 +133,7 @@ impl<S: RemotingService> InProcessClient<S> {
         self.is_open()
     }
 
-    /// Closes the connection. Requests that wait for answers fail.
+    /// Closes the connection. Requests that wait for responses fail.
     pub fn close(&self) {
         let mut desk = self.desk.lock();
         self.client.close();
@@ -152,7 +152,7 @@ impl<S: RemotingService> Drop for InProcessClient<S> {
     }
 }
 
-/// A request that was handled. Its answer may come later.
+/// A request that was handled. Its response may come later.
 pub struct InProcessCall<'a>(PendingResponse<'a>);
 
 impl InProcessCall<'_> {
@@ -179,7 +179,7 @@ mod tests {
     const ASK_BACK: i32 = 1;
     const LATER: i32 = 2;
 
-    /// Repeats the body. Before that, it asks the client something, or keeps the answer until the connection closes.
+    /// Repeats the body. Before that, it asks the client something, or keeps the response until the connection closes.
     #[derive(Default)]
     struct InProcessEchoService {
         asked: Mutex<Vec<tokio::task::JoinHandle<Option<i32>>>>,
@@ -196,8 +196,8 @@ mod tests {
             request: RequestView<'_>,
             out: &mut BytesMut,
         ) {
-            let answer = RemotingCommand::response(0).reply_to(&request);
-            let answer = answer.with_body(request.body.to_vec());
+            let response = RemotingCommand::response(0).reply_to(&request);
+            let response = response.with_body(request.body.to_vec());
             match request.header.code {
                 LATER => {}
                 ASK_BACK => {
@@ -205,11 +205,11 @@ mod tests {
                     self.asked.lock().push(tokio::spawn(async move {
                         let question = RemotingCommand::request(7);
                         let said = client.invoke(question, Duration::from_secs(60)).await;
-                        client.send(&answer);
+                        client.send(&response);
                         said.ok().map(|said| said.code)
                     }));
                 }
-                _ => answer.encode(out),
+                _ => response.encode(out),
             }
         }
 

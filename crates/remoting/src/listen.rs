@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 /// Limit of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Limit for the answer of a server that holds a default port. It has a thread only for this, so it answers at once.
+/// Limit for the response of a server that holds a default port. It has a thread only for this, so it answers at once.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP method of the request to release a port. No web page can make a browser send it.

@@ -1,4 +1,4 @@
-//! The answer of `/metrics`, made of values that are read when somebody asks for it.
+//! The response of `/metrics`, made of values that are read when somebody asks for it.
 
 use std::fmt::{self, Debug};
 use std::sync::atomic::AtomicU64;
@@ -44,7 +44,7 @@ impl MetricsPage {
         self.gauge(name, help, i64::from(value));
     }
 
-    /// Adds one such value for each combination of labels. Without any, the answer still describes the metric.
+    /// Adds one such value for each combination of labels. Without any, the response still describes the metric.
     pub fn gauges<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
@@ -74,7 +74,7 @@ impl MetricsPage {
             .register(name, help, HistogramBuckets { buckets, sum });
     }
 
-    /// Adds a metric that is kept between two answers.
+    /// Adds a metric that is kept between two responses.
     pub fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
         self.0.register(name, help, metric);
     }
@@ -84,7 +84,7 @@ impl MetricsPage {
         self.register(name, help, requests.0.clone());
     }
 
-    /// The text of the answer.
+    /// The text of the response.
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(16 * 1024);
         // Writing to a string cannot fail.

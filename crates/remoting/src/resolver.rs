@@ -185,8 +185,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_file_is_read_at_each_look_up() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("hosts");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("hosts");
         let resolver = HostResolver::with_hosts_file(&path);
         std::fs::write(&path, "127.0.0.7 broker.test\n").unwrap();
         assert_eq!(

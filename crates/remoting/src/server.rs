@@ -64,7 +64,7 @@ pub trait RemotingService: Send + Sync + 'static {
 
     fn opened(&self, _connection: &Arc<Connection>) {}
 
-    /// Handles one request. (Responses complete [`Connection::invoke`] instead.) The encoded answer is appended to
+    /// Handles one request. (Responses complete [`Connection::invoke`] instead.) The encoded response is appended to
     /// `out`, or sent later with [`Connection::send`]. This must be short and must not block. For oneway requests the
     /// output is dropped.
     fn request(
@@ -137,7 +137,7 @@ fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Tells a client without TLS why it gets no other answer. If the connection were closed instead, the client could not know.
+/// Tells a client without TLS why it gets no other response. If the connection were closed instead, the client could not know.
 struct TlsRequiredService;
 
 impl RemotingService for TlsRequiredService {

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_is_that_of_the_original() {
+    fn the_signature_is_that_of_upstream() {
         let mut request = RemotingCommand::request(10)
             .with_ext("topic", "T")
             .with_ext("b", "2")

@@ -167,17 +167,20 @@ impl TlsContext {
     fn load(settings: TlsSettings, accepts: bool) -> Result<Self, TlsSetupError> {
         // The stamps come first. A change during the reading is then noticed afterwards.
         let seen = file_fingerprints(&settings);
-        let server = match accepts {
-            true => Some(RwLock::new(certificates::server(&settings)?)),
-            false => None,
+        let server = if accepts {
+            Some(RwLock::new(certificates::server(&settings)?))
+        } else {
+            None
         };
-        let peers = match accepts && settings.peer_auth {
-            true => Some(RwLock::new(certificates::server_for_peers(&settings)?)),
-            false => None,
+        let peers = if accepts && settings.peer_auth {
+            Some(RwLock::new(certificates::server_for_peers(&settings)?))
+        } else {
+            None
         };
-        let client = match settings.connect {
-            true => Some(RwLock::new(certificates::client(&settings)?)),
-            false => None,
+        let client = if settings.connect {
+            Some(RwLock::new(certificates::client(&settings)?))
+        } else {
+            None
         };
         Ok(Self {
             settings,
@@ -246,8 +249,9 @@ impl TlsContext {
         let server = self.server.as_ref();
         let server =
             server.map(|s| Ok::<_, TlsSetupError>((s, certificates::server(&self.settings)?)));
-        let peers = self.peers.as_ref();
-        let peers = peers
+        let peers = self
+            .peers
+            .as_ref()
             .map(|p| Ok::<_, TlsSetupError>((p, certificates::server_for_peers(&self.settings)?)));
         let client = self.client.as_ref();
         let client =

@@ -6,7 +6,7 @@
 #   docker compose run --rm rocketctl consume --topic hello --from-first --count 3
 #   docker compose down          # -v deletes the volumes, and with them the messages
 #
-# Build the images in the repository's root folder: docker build --target mqnamesrv -t rocketcluster/mqnamesrv:dev . (also mqbroker, rocketctl). Or set IMAGES and TAG.
+# Build the images in the repository's root directory: docker build --target mqnamesrv -t rocketcluster/mqnamesrv:dev . (also mqbroker, rocketctl). Or set IMAGES and TAG.
 #
 # Clients in containers join the network "rocketmq" and use namesrv-0:9876;namesrv-1:9876. Clients on a Linux host use the addresses of the containers:
 # 172.29.76.11:9876;172.29.76.12:9876. For clients on other machines, start with ADVERTISED_IP=<this host's address>, and use <this host>:9876;<this host>:9886.
@@ -44,7 +44,7 @@ services:
     volumes: [./conf/namesrv.conf:/etc/rocketmq/namesrv.conf:ro, namesrv-1:/data]
     networks: {rocketmq: {ipv4_address: 172.29.76.12}}
 
-  # Published ports: the main port, the fast port (two below it), and the replication port (one above it).
+  # Published ports: the main port, the VIP channel port (two below it), and the replication port (one above it).
   broker-a:
     <<: *broker
     ports: ["10909:10909", "10911:10911", "10912:10912"]

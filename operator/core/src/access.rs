@@ -59,9 +59,10 @@ impl ExternalAddresses {
         let all = || self.grpc.values().map(String::as_str);
         let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
         let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();
-        match ips.is_empty() {
-            false => Some(ips.join(";")),
-            true => all().next().map(str::to_owned),
+        if ips.is_empty() {
+            all().next().map(str::to_owned)
+        } else {
+            Some(ips.join(";"))
         }
     }
 }
@@ -91,12 +92,13 @@ pub fn addresses(
     for wanted in desired_pods(cluster) {
         let pod = &wanted.pod;
         let is_broker = wanted.component == ClusterComponent::Broker;
-        let numbered = access.first_port.map(|first| match is_broker {
-            true => {
+        let numbered = access.first_port.map(|first| {
+            if is_broker {
                 let ports = ports(first, wanted.group, wanted.ordinal);
                 (ports.main, ports.grpc)
+            } else {
+                (first, first)
             }
-            false => (first, first),
         });
         let standard = Some((BROKER_PORT, BROKER_GRPC_PORT));
         let name_server = |port| Some((port, port));
@@ -156,9 +158,9 @@ pub fn name_servers<'a>(
     cluster: &ValidatedCluster,
     observed: &'a ObservedCluster,
 ) -> Vec<(&'a ObservedPod, &'a str)> {
-    let names = desired_pods(cluster).into_iter();
-    let servers = names.filter(|wanted| wanted.component == ClusterComponent::NameServer);
-    servers
+    desired_pods(cluster)
+        .into_iter()
+        .filter(|wanted| wanted.component == ClusterComponent::NameServer)
         .filter_map(|wanted| {
             let pod = observed.pod(&wanted.pod)?;
             pod.server.as_ref()?;

@@ -51,8 +51,9 @@ pub fn targets(
     }
     let master = |group: &String| {
         let mut brokers = brokers.clone();
-        let master = brokers.find(|b| b.name == *group && b.role == Some(ReplicaRole::Master));
-        master.map(|broker| broker.pod.clone())
+        brokers
+            .find(|b| b.name == *group && b.role == Some(ReplicaRole::Master))
+            .map(|broker| broker.pod.clone())
     };
     let target = |group: &String| BackupTarget {
         group: group.clone(),
@@ -83,12 +84,12 @@ pub fn pending_status(backup: &RocketBackup, why: &str, now: &Time) -> RocketBac
 /// The status after the brokers have been asked.
 pub fn status_from_progress(
     backup: &RocketBackup,
-    answers: &[(BackupTarget, BackupProgress)],
+    responses: &[(BackupTarget, BackupProgress)],
     now: &Time,
 ) -> RocketBackupStatus {
     let (mut groups, mut waits) = (Vec::new(), Vec::new());
-    for (target, answer) in answers {
-        match (answer, &target.pod) {
+    for (target, response) in responses {
+        match (response, &target.pod) {
             (BackupProgress::Done { time, bytes }, Some(pod)) => groups.push(GroupBackupStatus {
                 name: target.group.clone(),
                 pod: pod.clone(),
@@ -126,8 +127,10 @@ fn status(
     says: ConditionUpdate,
     now: &Time,
 ) -> RocketBackupStatus {
-    let before = backup.status.as_ref();
-    let before = before.map_or(&[][..], |status| &status.conditions);
+    let before = backup
+        .status
+        .as_ref()
+        .map_or(&[][..], |status| &status.conditions);
     let generation = backup.metadata.generation;
     RocketBackupStatus {
         observed_generation: generation,

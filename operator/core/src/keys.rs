@@ -69,11 +69,11 @@ pub fn value_error(name: &str, value: &str) -> Option<String> {
         "long" => value.parse::<i64>().is_ok(),
         "port" => value.parse::<u16>().is_ok(),
         "boolean" => value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false"),
-        "enum" => {
-            let words = key.words.split([' ', ',']);
-            let mut words = words.filter(|word| !word.is_empty() && *word != "or");
-            words.any(|word| word.eq_ignore_ascii_case(value))
-        }
+        "enum" => key
+            .words
+            .split([' ', ','])
+            .filter(|word| !word.is_empty() && *word != "or")
+            .any(|word| word.eq_ignore_ascii_case(value)),
         _ => true,
     };
     let expected = match key.kind {

@@ -471,8 +471,10 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
         waiting: if roll.at_risk {
             roll.waiting
         } else {
-            let waiting = staged.waiting.or(roll.waiting);
-            waiting.or_else(|| scaling.waiting.clone())
+            staged
+                .waiting
+                .or(roll.waiting)
+                .or_else(|| scaling.waiting.clone())
         },
         member_step: staged.step.filter(|_| acts),
         configure: if acts { configure } else { Vec::new() },
@@ -583,16 +585,18 @@ pub(crate) fn volume_size(
     observed: &ObservedCluster,
     component: ClusterComponent,
 ) -> Option<String> {
-    let sets = observed.stateful_sets.iter().filter(|set| {
-        let labels = set.metadata.labels.as_ref();
-        labels
-            .and_then(|all| all.get(LABEL_COMPONENT))
-            .map(String::as_str)
-            == Some(component.as_str())
-    });
-    let sizes =
-        sets.filter_map(|set| claim_size(set.spec.as_ref()?.volume_claim_templates.as_ref()?));
-    sizes.max_by_key(|size| size_bytes(size))
+    observed
+        .stateful_sets
+        .iter()
+        .filter(|set| {
+            let labels = set.metadata.labels.as_ref();
+            labels
+                .and_then(|all| all.get(LABEL_COMPONENT))
+                .map(String::as_str)
+                == Some(component.as_str())
+        })
+        .filter_map(|set| claim_size(set.spec.as_ref()?.volume_claim_templates.as_ref()?))
+        .max_by_key(|size| size_bytes(size))
 }
 
 #[derive(Default)]
@@ -869,7 +873,7 @@ pub enum PodAvailability {
     Nothing,
     /// It follows its master and is behind, so nobody depends on it.
     Behind,
-    /// It is ready, so it may serve clients, but an answer or a registration is missing.
+    /// It is ready, so it may serve clients, but a response or a registration is missing.
     Unknown,
 }
 

@@ -56,7 +56,7 @@ pub const STALLED: &str = "Stalled";
 
 /// A message names at most this many pods; the others are counted.
 const MAX_LISTED_PODS: usize = 5;
-/// Longest message. The API server accepts 32768 letters.
+/// Longest message. The API server accepts 32768 characters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
 /// At most this many waits are stored.
 const MAX_WAITS: usize = 100;
@@ -226,14 +226,15 @@ pub fn status(
         overdue_backups(observed),
     ];
     for (reason, message) in others.into_iter().flatten() {
-        degraded = match degraded.status {
-            true => ConditionUpdate::new(
+        degraded = if degraded.status {
+            ConditionUpdate::new(
                 DEGRADED,
                 true,
                 degraded.reason,
                 format!("{}; {message}", degraded.message),
-            ),
-            false => ConditionUpdate::new(DEGRADED, true, reason, message),
+            )
+        } else {
+            ConditionUpdate::new(DEGRADED, true, reason, message)
         };
     }
 
@@ -378,8 +379,10 @@ fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> b
 
 /// Whether a status says that a rolling restart goes on.
 pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
-    let mut conditions = status.iter().flat_map(|status| &status.conditions);
-    conditions.any(|c| c.type_ == PROGRESSING && c.reason == ROLLING)
+    status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .any(|c| c.type_ == PROGRESSING && c.reason == ROLLING)
 }
 
 /// Whether the unhealthy pods are what a planned restart causes: no more pods are away than restart together. Others may be not ready for a moment,
@@ -637,8 +640,10 @@ fn wait(
     previous: Option<&RocketClusterStatus>,
     now: &Time,
 ) -> WaitStatus {
-    let mut before = previous.iter().flat_map(|status| &status.waiting);
-    let before = before.find(|wait| wait.r#for == what);
+    let before = previous
+        .iter()
+        .flat_map(|status| &status.waiting)
+        .find(|wait| wait.r#for == what);
     WaitStatus {
         since: before.map_or_else(|| now.clone(), |wait| wait.since.clone()),
         message: message.chars().take(MAX_MESSAGE_CHARS).collect(),
@@ -701,8 +706,10 @@ fn degraded_condition(
     // A refusal with the same reason already has the numbers.
     if reason != Some(QUORUM_AT_RISK)
         && let Some(groups) = groups_at_minimum_quorum(plan, groups, |pod| {
-            let mut waits = waiting.iter().filter(|wait| wait.r#for == pod);
-            waits.any(|wait| elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
+            waiting
+                .iter()
+                .filter(|wait| wait.r#for == pod)
+                .any(|wait| elapsed_seconds(wait, now) >= MISSING_WAIT_SECONDS)
         })
     {
         reason.get_or_insert(QUORUM_AT_RISK);

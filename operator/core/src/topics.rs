@@ -239,9 +239,10 @@ impl MetadataResource for RocketUser {
 
 /// The permissions as brokers return them: one for each resource.
 fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
-    let tools = match spec.consume.is_empty() {
-        true => Vec::new(),
-        false => vec!["TOOLS_CONSUMER".to_owned()],
+    let tools = if spec.consume.is_empty() {
+        Vec::new()
+    } else {
+        vec!["TOOLS_CONSUMER".to_owned()]
     };
     let mut actions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (names, kind, action) in [
@@ -689,8 +690,10 @@ fn status_with(
     broker_groups: Option<String>,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let before = declaration.status.as_ref();
-    let before = before.map_or(&[][..], |status| &status.conditions);
+    let before = declaration
+        .status
+        .as_ref()
+        .map_or(&[][..], |status| &status.conditions);
     let conditions = says.into_iter();
     MetadataResourceStatus {
         observed_generation: declaration.generation,

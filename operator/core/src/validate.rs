@@ -586,7 +586,7 @@ fn check_name(name: &str, problems: &mut FieldErrors) {
     if name.len() > MAX_NAME_LENGTH {
         problems.add(
             "metadata.name",
-            format!("may have at most {MAX_NAME_LENGTH} letters, so that the names of all objects made from it fit; this one has {}", name.len()),
+            format!("may have at most {MAX_NAME_LENGTH} characters, so that the names of all objects made from it fit; this one has {}", name.len()),
         );
     }
     let starts = name.starts_with(|c: char| c.is_ascii_lowercase());
@@ -1003,7 +1003,7 @@ fn check_pod(path: &str, pod: &PodOverrides, problems: &mut FieldErrors) {
         if mount.mount_path.starts_with("/etc/rocketmq") || mount.mount_path.starts_with("/data") {
             problems.add(
                 format!("{path}.volumeMounts"),
-                "the folders /etc/rocketmq and /data belong to the operator",
+                "the directories /etc/rocketmq and /data belong to the operator",
             );
         }
         if !pod.volumes.iter().any(|volume| volume.name == mount.name) {

@@ -171,8 +171,12 @@ fn version(meta: &ObjectMeta) -> Option<String> {
     };
     let mut hasher = DefaultHasher::new();
     (&meta.labels, &meta.annotations).hash(&mut hasher);
-    let owners = meta.owner_references.iter().flatten();
-    let owners: Vec<&str> = owners.map(|owner| owner.uid.as_str()).collect();
+    let owners: Vec<&str> = meta
+        .owner_references
+        .iter()
+        .flatten()
+        .map(|owner| owner.uid.as_str())
+        .collect();
     owners.hash(&mut hasher);
     let rest = hasher.finish();
     Some(format!("{}/{generation}/{rest:x}", meta.uid.as_deref()?))
@@ -433,8 +437,11 @@ impl ManagedResource for Service {
     fn foreign_fields_patch(&self, live: &Self) -> Option<Value> {
         let (ours, live) = (self.spec.as_ref()?, live.spec.as_ref()?);
         let keys = |spec: &ServiceSpec| -> BTreeSet<(i32, Option<String>)> {
-            let ports = spec.ports.iter().flatten();
-            ports.map(|p| (p.port, p.protocol.clone())).collect()
+            spec.ports
+                .iter()
+                .flatten()
+                .map(|p| (p.port, p.protocol.clone()))
+                .collect()
         };
         let wanted = ours.selector.clone().unwrap_or_default();
         let stray_labels: serde_json::Map<String, Value> = live
@@ -492,8 +499,9 @@ fn template_foreign_fields_patch(
     meta: &ObjectMeta,
 ) -> Option<Value> {
     let owned = |others: bool| {
-        let entries = meta.managed_fields.iter().flatten();
-        entries
+        meta.managed_fields
+            .iter()
+            .flatten()
             .filter(move |entry| (entry.manager.as_deref() != Some(FIELD_MANAGER)) == others)
             .filter_map(|entry| {
                 let fields = entry.fields_v1.as_ref()?;
@@ -544,8 +552,10 @@ fn merge_patch(live: &Value, wanted: &Value) -> Value {
     let (Some(live), Some(wanted)) = (live.as_object(), wanted.as_object()) else {
         return wanted.clone();
     };
-    let gone = live.keys().filter(|field| !wanted.contains_key(*field));
-    let gone = gone.map(|field| (field.clone(), Value::Null));
+    let gone = live
+        .keys()
+        .filter(|field| !wanted.contains_key(*field))
+        .map(|field| (field.clone(), Value::Null));
     let there = wanted.iter().map(|(field, value)| {
         let value = live
             .get(field)

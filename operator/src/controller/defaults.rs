@@ -54,8 +54,8 @@ pub(super) async fn fill(
                 let mut metadata = only_this(cluster.resource_version());
                 metadata["managedFields"] = json!(others);
                 let patch = json!({"metadata": metadata});
-                let answer = api.patch(&name, &params, &Patch::Merge(patch)).await;
-                answer.map(drop)
+                let response = api.patch(&name, &params, &Patch::Merge(patch)).await;
+                response.map(drop)
             }
             None => Ok(()),
         },

@@ -186,12 +186,16 @@ where
 /// What is left says whether the manager for defaults is among them.
 fn strip_managed_fields(object: &mut impl Resource) {
     let fields = &mut object.meta_mut().managed_fields;
-    let ours = fields.take().into_iter().flatten();
-    let ours = ours.filter(defaults::is_defaults_manager).map(|mut entry| {
-        entry.fields_v1 = None;
-        entry
-    });
-    let ours: Vec<_> = ours.collect();
+    let ours: Vec<_> = fields
+        .take()
+        .into_iter()
+        .flatten()
+        .filter(defaults::is_defaults_manager)
+        .map(|mut entry| {
+            entry.fields_v1 = None;
+            entry
+        })
+        .collect();
     *fields = (!ours.is_empty()).then_some(ours);
 }
 
@@ -411,8 +415,11 @@ async fn execute(
     done.refusals = admin_ops::configure(context, cluster, &plan.configure, seen).await;
     // The plan was made before the objects were applied. If the StatefulSet has just changed, the next reconcile decides
     // again.
-    let restarts = plan.restart.iter().chain(&plan.parallel_restarts);
-    let restarts = restarts.filter(|restart| !changed.contains(&restart.stateful_set));
+    let restarts = plan
+        .restart
+        .iter()
+        .chain(&plan.parallel_restarts)
+        .filter(|restart| !changed.contains(&restart.stateful_set));
     let restarted = restarts.map(|restart| apply::restart(context, cluster, restart));
     for refused in future::join_all(restarted).await {
         done.not_restarted = done.not_restarted.or(refused?);
@@ -465,8 +472,10 @@ fn requeue_interval(
             REQUEUE_INTERVAL.saturating_mul(ahead).min(RESYNC_INTERVAL)
         });
     }
-    let waits = status.iter().flat_map(|status| &status.waiting);
-    let waits = waits.map(|wait| &wait.since);
+    let waits = status
+        .iter()
+        .flat_map(|status| &status.waiting)
+        .map(|wait| &wait.since);
     let drains = status.iter().filter_map(|status| status.scale_in.as_ref());
     let since = waits.chain(drains.map(|row| &row.progressed));
     let since = since.map(|since| since.0.as_second()).min();

@@ -113,8 +113,11 @@ fn time(event: &Event) -> Option<Timestamp> {
     let known = last.into_iter().chain(series.map(|time| time.0));
     let made = event.event_time.as_ref().map(|time| time.0);
     known.chain(made).max().or_else(|| {
-        let made = event.metadata.creation_timestamp.as_ref();
-        made.map(|Time(at)| *at)
+        event
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|Time(at)| *at)
     })
 }
 

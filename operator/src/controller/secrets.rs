@@ -239,8 +239,11 @@ impl SecretReconciler<'_> {
         );
         // Running brokers know only the password with which they started. If the Secret was deleted, it gets the same
         // one again.
-        let last = self.context.clients.get(&self.validated.namespace, cluster);
-        let last = last.and_then(|(identity, _)| identity.user);
+        let last = self
+            .context
+            .clients
+            .get(&self.validated.namespace, cluster)
+            .and_then(|(identity, _)| identity.user);
         let make = || match last.filter(|(name, _)| *name == user) {
             Some((name, password)) => Ok(SecretData::from([
                 (security::USERNAME.to_owned(), name),
@@ -414,8 +417,11 @@ pub(super) fn check_user(secret: &str, data: &SecretData) -> Result<(), Error> {
 }
 
 pub(super) fn contents(secret: &Secret) -> SecretData {
-    let data = secret.data.iter().flatten();
-    data.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned()))
+    secret
+        .data
+        .iter()
+        .flatten()
+        .map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned()))
         .collect()
 }
 

@@ -148,8 +148,8 @@ fn retain_owned<K: Resource>(cluster: &ValidatedCluster, mut objects: Vec<K>) ->
 }
 
 fn children<K: Resource>(objects: &[K]) -> OwnedObjects {
-    let objects = objects.iter();
     objects
+        .iter()
         .map(|object| (object.name_any(), object.meta().clone()))
         .collect()
 }
@@ -437,8 +437,11 @@ fn stuck_terminating_reason(pod: &Pod, due: &Time) -> Option<String> {
             "it has stopped, and the finalizer {held_by} holds it"
         ));
     }
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-    let node = node.unwrap_or_default();
+    let node = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.node_name.clone())
+        .unwrap_or_default();
     Some(format!(
         "node {node} does not confirm that it has stopped; if the node is gone for good, `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute` lets it go"
     ))

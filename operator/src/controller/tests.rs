@@ -882,8 +882,9 @@ async fn may_die_at_any_write(
     let end = undisturbed.normalized_objects();
     let members = |fake: &FakeKube| -> Vec<_> {
         let state = fake.state();
-        let groups = state.elected.iter();
-        groups
+        state
+            .elected
+            .iter()
             .map(|(set, g)| (set.clone(), g.members.clone()))
             .collect()
     };
@@ -1628,8 +1629,9 @@ fn claims(fake: &FakeKube) -> BTreeMap<String, Value> {
         let claim = fake.get("persistentvolumeclaims", &name).unwrap();
         (name, claim["metadata"]["uid"].clone())
     };
-    let all = fake.names("persistentvolumeclaims").into_iter();
-    all.filter(|name| name.contains("-broker-"))
+    fake.names("persistentvolumeclaims")
+        .into_iter()
+        .filter(|name| name.contains("-broker-"))
         .map(uid)
         .collect()
 }

@@ -81,8 +81,9 @@ async fn list(
     let scopes: Vec<Api<GuardedCluster>> = if context.namespaces.is_empty() {
         vec![Api::all(context.client.clone())]
     } else {
-        let namespaces = context.namespaces.iter();
-        namespaces
+        context
+            .namespaces
+            .iter()
             .map(|n| Api::namespaced(context.client.clone(), n))
             .collect()
     };

@@ -111,8 +111,9 @@ async fn expand_claim(
 ) -> Result<ExpansionState, Error> {
     let (name, wanted) = (claim.name_any(), size_bytes(&step.to));
     let status = claim.status.as_ref();
-    let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage").cloned());
-    let capacity = capacity.map(|size| size.0);
+    let capacity = status
+        .and_then(|status| status.capacity.as_ref()?.get("storage").cloned())
+        .map(|size| size.0);
     if capacity.as_deref().and_then(size_bytes) >= wanted {
         return Ok(ExpansionState::Grown);
     }

@@ -21,15 +21,15 @@ pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// How often a backup begins again because retention deleted a file that it was about to read.
 const ATTEMPTS: usize = 10;
-/// Folders of the store that are saved besides the log. Queues and index are rebuilt from the log.
+/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the log.
 const STATE_DIRS: [&str; 2] = ["config", "timers"];
 /// This file is there while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
 /// After this time a member of a dledger group has noted again how far its log is synced and committed.
 const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
-/// In the folder of a dledger log: how much of the log is contained in the files of topics, groups and users.
+/// In the directory of a dledger log: how much of the log is contained in the files of topics, groups and users.
 const TABLES: &str = "tables";
-/// The folder of this file in a backup. In the store it has the name of the member.
+/// The directory of this file in a backup. In the store it has the name of the member.
 pub(crate) const DLEDGER_DIR: &str = "dledger/";
 
 /// The store of a broker, which may be running.
@@ -175,12 +175,11 @@ impl BackupSource {
             time: now_ms.max(last.time + 1),
             ..BackupManifest::default()
         };
-        let compared = match is_before(to, &log, &extent, last).await? {
-            true => LogContinuity::Before,
-            false => {
-                let (log, extent, last) = (log.clone(), extent.clone(), last.clone());
-                blocking(move || check_continuity(&log, &extent, &last)).await?
-            }
+        let compared = if is_before(to, &log, &extent, last).await? {
+            LogContinuity::Before
+        } else {
+            let (log, extent, last) = (log.clone(), extent.clone(), last.clone());
+            blocking(move || check_continuity(&log, &extent, &last)).await?
         };
         let (keep, missed) = match compared {
             LogContinuity::With(keep) => (keep, None),
@@ -412,9 +411,12 @@ fn state(
     log: &ReadOnlyCommitLog,
 ) -> Result<(BTreeMap<String, Vec<u8>>, LogExtent), BackupError> {
     let path = log.dir().join(TABLES);
-    let tables = || match log.is_dledger() {
-        true => read(&path),
-        false => Ok(None),
+    let tables = || {
+        if log.is_dledger() {
+            read(&path)
+        } else {
+            Ok(None)
+        }
     };
     let mut before = tables()?;
     for attempt in 1.. {
@@ -441,17 +443,17 @@ fn end_of(tables: &[u8]) -> u64 {
     tables.map_or(0, |tables| tables["end"].as_u64().unwrap_or(0))
 }
 
-/// Adds the content of all small files, by their path in the store's folder.
+/// Adds the content of all small files, by their path in the store's directory.
 fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), BackupError> {
-    for folder in STATE_DIRS {
-        let path = root.join(folder);
+    for directory in STATE_DIRS {
+        let path = root.join(directory);
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) => return Err(BackupError::io("list", path)(e)),
         };
-        let names = entries.map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()));
-        let mut names: Vec<String> = names
+        let mut names: Vec<String> = entries
+            .map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()))
             .collect::<io::Result<_>>()
             .map_err(BackupError::io("list", &path))?;
         // The progress of the timers must not be newer than their index. Its file is called `newest`.
@@ -466,14 +468,14 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
                 _ => None,
             };
             if let Some(bytes) = read(&path)?.map(|bytes| synced.unwrap_or(bytes)) {
-                files.insert(format!("{folder}/{name}"), bytes);
+                files.insert(format!("{directory}/{name}"), bytes);
             }
         }
     }
     Ok(())
 }
 
-/// Reads a file. Returns `None` if the broker deleted it meanwhile, or if it is a folder.
+/// Reads a file. Returns `None` if the broker deleted it meanwhile, or if it is a directory.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),

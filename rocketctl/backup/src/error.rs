@@ -4,7 +4,9 @@ use std::path::PathBuf;
 /// Every message says what to do, or names the object or file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{url} is not a folder, and not an address like s3://bucket/folder or file:///folder")]
+    #[error(
+        "{url} is not a directory, and not an address like s3://bucket/directory or file:///directory"
+    )]
     Url { url: String },
     #[error("{url}: {text}")]
     Objects { url: String, text: String },
@@ -38,7 +40,7 @@ pub enum BackupError {
         "{url} is not the backup of a dledger group: the new broker must not be a member of one"
     )]
     NotOfGroup { url: String },
-    #[error("{path} is not empty: a backup can only be restored into an empty folder")]
+    #[error("{path} is not empty: a backup can only be restored into an empty directory")]
     NotEmpty { path: PathBuf },
     #[error("cannot {what} {path}")]
     Io {

@@ -1,6 +1,6 @@
 //! Backups of a broker's store in an object store, for example S3, and their restore to a point in time.
 //!
-//! A backup reads the store's folder while the broker runs, and never writes to it. It consists of objects that are
+//! A backup reads the store's directory while the broker runs, and never writes to it. It consists of objects that are
 //! written once and never changed:
 //!
 //! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups, offsets and timers

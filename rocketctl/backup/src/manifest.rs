@@ -40,7 +40,7 @@ pub struct BackupManifest {
     pub tail: String,
     /// The CommitLog, in order and without gaps. No part is in two files.
     pub log: Vec<CommitLogPart>,
-    /// The other files, by their path in the store's folder.
+    /// The other files, by their path in the store's directory.
     pub files: BTreeMap<String, BackupObject>,
 }
 

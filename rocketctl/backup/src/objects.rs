@@ -19,20 +19,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a failed request is repeated. Without credentials this is also the time until the error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Folder of the objects that give backups a name.
+/// Directory of the objects that give backups a name.
 const NAMED: &str = "named";
 const MISSING: &str = "missing";
 
-/// A folder in an object store.
+/// A directory in an object store.
 #[derive(Clone, Debug)]
 pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
-    folder: Path,
+    directory: Path,
     url: String,
 }
 
 impl BackupRepository {
-    /// `url` is `s3://bucket/folder`, `file:///folder` or a path. Region, endpoint and credentials of S3 come from the
+    /// `url` is `s3://bucket/directory`, `file:///directory` or a path. Region, endpoint and credentials of S3 come from the
     /// environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL`
     /// and the variables of web identities and containers.
     pub fn open(url: &str) -> Result<Self, BackupError> {
@@ -44,9 +44,9 @@ impl BackupRepository {
             text: reason(&error),
         };
         if let Some(rest) = url.strip_prefix("s3://") {
-            let (_, folder) = rest.split_once('/').unwrap_or((rest, ""));
+            let (_, directory) = rest.split_once('/').unwrap_or((rest, ""));
             let store = s3(url).build().map_err(failed)?;
-            return Ok(Self::from_store(Arc::new(store), folder, url));
+            return Ok(Self::from_store(Arc::new(store), directory, url));
         }
         let path = local(url).ok_or_else(unknown)?;
         let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?;
@@ -61,24 +61,31 @@ impl BackupRepository {
         Self::open(url)
     }
 
-    /// A folder of any object store. `url` is its name in errors.
-    pub fn from_store(store: Arc<dyn ObjectStore>, folder: &str, url: &str) -> Self {
+    /// A directory of any object store. `url` is its name in errors.
+    pub fn from_store(store: Arc<dyn ObjectStore>, directory: &str, url: &str) -> Self {
         Self {
             store,
-            folder: Path::from(folder),
+            directory: Path::from(directory),
             url: url.to_owned(),
         }
     }
 
-    /// The folders directly below this one, by their names.
+    /// The directories directly below this one, by their names.
     pub async fn subdirectories(&self) -> Result<BTreeMap<String, Self>, BackupError> {
-        let listed = self.store.list_with_delimiter(Some(&self.folder)).await;
+        let listed = self.store.list_with_delimiter(Some(&self.directory)).await;
         let listed = listed.map_err(|e| self.failed(&e))?;
-        let below = |folder: Path| {
-            let name = folder.filename()?.to_owned();
+        let below = |directory: Path| {
+            let name = directory.filename()?.to_owned();
             let url = format!("{}/{name}", self.url.trim_end_matches('/'));
             let store = self.store.clone();
-            Some((name, Self { store, folder, url }))
+            Some((
+                name,
+                Self {
+                    store,
+                    directory,
+                    url,
+                },
+            ))
         };
         Ok(listed
             .common_prefixes
@@ -93,7 +100,7 @@ impl BackupRepository {
 
     fn path(&self, name: &str) -> Path {
         name.split('/')
-            .fold(self.folder.clone(), |path, part| path.join(part))
+            .fold(self.directory.clone(), |path, part| path.join(part))
     }
 
     fn failed(&self, error: &object_store::Error) -> BackupError {
@@ -198,9 +205,10 @@ impl BackupRepository {
         object: &BackupObject,
     ) -> Result<Bytes, BackupError> {
         let bytes = self.get(name).await?;
-        match object.matches_content(&bytes) {
-            true => Ok(bytes),
-            false => Err(self.damaged(name, "damaged")),
+        if object.matches_content(&bytes) {
+            Ok(bytes)
+        } else {
+            Err(self.damaged(name, "damaged"))
         }
     }
 
@@ -227,13 +235,13 @@ impl BackupRepository {
         }
     }
 
-    /// The names of all objects below a folder, sorted. `after` leaves out this name and all before it.
+    /// The names of all objects below a directory, sorted. `after` leaves out this name and all before it.
     pub(crate) async fn list(
         &self,
-        folder: &str,
+        directory: &str,
         after: Option<&str>,
     ) -> Result<Vec<String>, BackupError> {
-        let prefix = self.path(folder);
+        let prefix = self.path(directory);
         let found = match after {
             Some(after) => self
                 .store
@@ -246,7 +254,7 @@ impl BackupRepository {
             .await
             .map_err(|e| self.failed(&e))?;
         let name = |path: &Path| {
-            let name = path.prefix_match(&self.folder)?;
+            let name = path.prefix_match(&self.directory)?;
             Some(
                 name.map(|part| part.as_ref().to_owned())
                     .collect::<Vec<_>>()
@@ -285,11 +293,10 @@ fn reason(error: &dyn std::error::Error) -> String {
     }
     let text = cause.to_string();
     // Errors of S3 are XML documents with a sentence for people.
-    let sentence = text
-        .split_once("<Message>")
+    text.split_once("<Message>")
         .and_then(|(_, rest)| rest.split_once("</Message>"))
-        .map(|(sentence, _)| sentence.to_owned());
-    sentence.unwrap_or(text)
+        .map(|(sentence, _)| sentence.to_owned())
+        .unwrap_or(text)
 }
 
 /// The path, if the address is one of this machine.

@@ -99,9 +99,10 @@ pub struct RestoreCandidate {
 /// log.
 pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
     let began = candidates.iter().map(|one| one.began).max()?;
-    let all = candidates.iter().enumerate();
-    let current = all.filter(|(_, one)| one.began == began || one.time >= began);
-    current
+    candidates
+        .iter()
+        .enumerate()
+        .filter(|(_, one)| one.began == began || one.time >= began)
         .max_by_key(|(_, one)| (one.end, one.time))
         .map(|(at, _)| at)
 }
@@ -116,11 +117,12 @@ pub fn unused<'a>(
     oldest: &BackupManifest,
     kept: &[BackupManifest],
 ) -> Vec<&'a str> {
-    let used = kept
+    let used: HashSet<String> = kept
         .iter()
         .chain([oldest])
-        .flat_map(BackupManifest::objects);
-    let used: HashSet<String> = used.map(|(name, _)| name).collect();
+        .flat_map(BackupManifest::objects)
+        .map(|(name, _)| name)
+        .collect();
     let is_unused =
         |name: &&str| since(name).is_some_and(|time| time < oldest.time) && !used.contains(*name);
     names.filter(is_unused).collect()

@@ -19,7 +19,7 @@ const METADATA_FILES: [(&str, &str); 2] = [
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// This folder replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its place.
+/// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its place.
 const COMPLETE: &str = "restored";
 
 /// What to restore.
@@ -222,7 +222,7 @@ pub async fn verify(
     })
 }
 
-/// Restores the store of a broker into an empty folder. If it fails, no broker can start with what is there, and another
+/// Restores the store of a broker into an empty directory. If it fails, no broker can start with what is there, and another
 /// call begins anew.
 ///
 /// `member` is the id of a member of a new dledger group (`dLegerSelfId`), for the backup of such a group. Each member can
@@ -240,7 +240,7 @@ pub async fn restore(
     };
     let (state, log) = find(from, &point).await?;
     let url = || from.url();
-    let log_folder = match (member, log.dledger) {
+    let log_directory = match (member, log.dledger) {
         (None, false) => "commitlog".to_owned(),
         (Some(id), true) => format!("dledger-{id}"),
         (None, true) => return Err(BackupError::OfGroup { url: url() }),
@@ -262,14 +262,14 @@ pub async fn restore(
         }
         bytes += content.len() as u64;
         let path = match path.strip_prefix(DLEDGER_DIR) {
-            Some(name) => unfinished.join(&log_folder).join(name),
+            Some(name) => unfinished.join(&log_directory).join(name),
             None => unfinished.join(path),
         };
         write_file(&path, &content)?;
     }
-    let folder = unfinished.join(&log_folder);
-    fs::create_dir_all(&folder).map_err(BackupError::io("create", &folder))?;
-    let parts = futures::stream::iter(&log.log).map(|part| download(from, &folder, &log, part));
+    let directory = unfinished.join(&log_directory);
+    fs::create_dir_all(&directory).map_err(BackupError::io("create", &directory))?;
+    let parts = futures::stream::iter(&log.log).map(|part| download(from, &directory, &log, part));
     bytes += parts
         .buffered(CONCURRENT_TRANSFERS)
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
@@ -278,9 +278,12 @@ pub async fn restore(
     if !log.log.is_empty() {
         let (size, saved, known) = (log.segment_size, log.end, state.end);
         let is_of_group = log.dledger;
-        let cut = tokio::task::spawn_blocking(move || match is_of_group {
-            true => store::init_dledger_group(&folder, size, saved, at_ms, known),
-            false => store::truncate_log(&folder, size, saved, at_ms),
+        let cut = tokio::task::spawn_blocking(move || {
+            if is_of_group {
+                store::init_dledger_group(&directory, size, saved, at_ms, known)
+            } else {
+                store::truncate_log(&directory, size, saved, at_ms)
+            }
         });
         end = match cut.await {
             Ok(end) => end?,
@@ -299,19 +302,21 @@ pub async fn restore(
     })
 }
 
-/// What is in a folder, except for an earlier restore that did not end.
-fn entries(folder: &Path) -> Result<Vec<OsString>, BackupError> {
-    let names = fs::read_dir(folder).and_then(|entries| {
-        let names = entries.map(|entry| Ok(entry?.file_name()));
-        names.collect::<io::Result<Vec<_>>>()
-    });
-    let mut names = names.map_err(BackupError::io("list", folder))?;
+/// What is in a directory, except for an earlier restore that did not end.
+fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
+    let mut names = fs::read_dir(directory)
+        .and_then(|entries| {
+            entries
+                .map(|entry| Ok(entry?.file_name()))
+                .collect::<io::Result<Vec<_>>>()
+        })
+        .map_err(BackupError::io("list", directory))?;
     // The second one is in each new file system of Linux.
     names.retain(|name| name != STAGING_DIR && name != "lost+found");
     Ok(names)
 }
 
-/// Checks that the folder is empty, except for an earlier restore that did not end. Returns the folder to restore to.
+/// Checks that the directory is empty, except for an earlier restore that did not end. Returns the directory to restore to.
 fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
     fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
@@ -332,8 +337,8 @@ fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let folder = path.parent().unwrap_or(path);
-    fs::create_dir_all(folder).map_err(BackupError::io("create", folder))?;
+    let directory = path.parent().unwrap_or(path);
+    fs::create_dir_all(directory).map_err(BackupError::io("create", directory))?;
     // Only the user of this process may read the accounts, as in the broker's own store.
     let mode = if path.ends_with("config/users.json") {
         0o600
@@ -352,13 +357,13 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
 /// Writes a part of the log to its file, which gets its full length. `store::truncate_log` syncs it.
 async fn download(
     from: &BackupRepository,
-    folder: &Path,
+    directory: &Path,
     log: &BackupManifest,
     part: &CommitLogPart,
 ) -> Result<u64, BackupError> {
     let bytes = from.read(&part.name(), &part.object).await?;
     let base = part.from - part.from % log.segment_size;
-    let path = folder.join(format!("{base:020}"));
+    let path = directory.join(format!("{base:020}"));
     let (size, at) = (log.segment_size, part.from - base);
     let write = tokio::task::spawn_blocking(move || {
         let mut options = OpenOptions::new();
@@ -377,13 +382,13 @@ async fn download(
     Ok(part.object.length)
 }
 
-/// Whether a broker's store is in this folder. A restore that was interrupted when everything was complete is finished.
-pub fn has_store(folder: &Path) -> Result<bool, BackupError> {
-    let complete = folder.join(COMPLETE);
+/// Whether a broker's store is in this directory. A restore that was interrupted when everything was complete is finished.
+pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
+    let complete = directory.join(COMPLETE);
     if complete.exists() {
-        finish(&complete, folder)?;
+        finish(&complete, directory)?;
     }
-    match entries(folder) {
+    match entries(directory) {
         Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(false)
         }
@@ -405,7 +410,8 @@ fn finish(complete: &Path, to: &Path) -> Result<(), BackupError> {
     sync(to)
 }
 
-fn sync(folder: &Path) -> Result<(), BackupError> {
-    let synced = File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(BackupError::io("sync", folder))
+fn sync(directory: &Path) -> Result<(), BackupError> {
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(BackupError::io("sync", directory))
 }

@@ -444,7 +444,7 @@ async fn backups_before_a_gap_or_a_truncation_are_pruned_only_on_request() {
 }
 
 #[tokio::test]
-async fn a_wrong_folder_is_refused() {
+async fn a_wrong_directory_is_refused() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;

@@ -1,4 +1,4 @@
-//! Encodes the requests of the load generator, and reads the few parts of the answers that it needs.
+//! Encodes the requests of the load generator, and reads the few parts of the responses that it needs.
 //!
 //! There is one frame for each slot (a slot is one request in flight). Only the counter in the unique key changes with
 //! each request, and for pulls the offset. Signed requests are all made before the measurement.
@@ -236,7 +236,7 @@ impl RequestTemplate {
 /// Popped messages stay on lease for this time.
 const INVISIBLE_MS: u64 = 1_800_000;
 
-/// Appends an ACK_MESSAGE (200051) for each message of this answer to a pop. Returns their number.
+/// Appends an ACK_MESSAGE (200051) for each message of this response to a pop. Returns their number.
 pub(crate) fn acknowledge(
     popped: &ResponseView<'_>,
     topic: &str,
@@ -245,11 +245,13 @@ pub(crate) fn acknowledge(
 ) -> u64 {
     let starts = popped.text("startOffsetInfo").unwrap_or_default();
     let start_of = |queue: u32| {
-        let mut entries = starts.split(';').map(|entry| entry.split(' ').skip(1));
-        entries.find_map(|mut entry| {
-            let is_it = entry.next()?.parse() == Ok(queue);
-            is_it.then_some(entry.next()?)
-        })
+        starts
+            .split(';')
+            .map(|entry| entry.split(' ').skip(1))
+            .find_map(|mut entry| {
+                let is_it = entry.next()?.parse() == Ok(queue);
+                is_it.then_some(entry.next()?)
+            })
     };
     let number = |name| popped.field(name).unwrap_or(0);
     let (time, revive) = (number("popTime"), number("reviveQid"));
@@ -275,7 +277,7 @@ pub(crate) fn acknowledge(
     messages
 }
 
-/// Appends the END_TRANSACTION (37) request that commits the half message of this answer. Returns false if the answer
+/// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns false if the response
 /// does not belong to a half message.
 pub(crate) fn end_transaction(half_message: &ResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
@@ -305,7 +307,7 @@ fn decimal(into: &mut [u8], mut value: u64) {
     }
 }
 
-/// The parts of an answer that are read.
+/// The parts of a response that are read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ResponseView<'a> {
     pub(crate) code: i32,
@@ -449,13 +451,13 @@ mod tests {
             "{properties}"
         );
         assert!(properties.contains(&format!("{UNIQ_KEY_PREFIX}0000001F\u{2}")));
-        let answer = br#"{"code":0,"extFields":{"msgId":"7F00000100002A9F00000000000000FF","queueOffset":"5"},"opaque":1000007}"#;
-        let mut bytes = (answer.len() as u32 + 4).to_be_bytes().to_vec();
-        bytes.extend_from_slice(&(answer.len() as u32).to_be_bytes());
-        bytes.extend_from_slice(answer);
-        let (answer, _) = ResponseView::take(&bytes).unwrap().unwrap();
+        let response = br#"{"code":0,"extFields":{"msgId":"7F00000100002A9F00000000000000FF","queueOffset":"5"},"opaque":1000007}"#;
+        let mut bytes = (response.len() as u32 + 4).to_be_bytes().to_vec();
+        bytes.extend_from_slice(&(response.len() as u32).to_be_bytes());
+        bytes.extend_from_slice(response);
+        let (response, _) = ResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
-        assert!(end_transaction(&answer, &mut out));
+        assert!(end_transaction(&response, &mut out));
         let end: serde_json::Value = serde_json::from_slice(&out[8..]).unwrap();
         assert_eq!(end["extFields"]["commitLogOffset"], "255");
         assert_eq!(end["extFields"]["tranStateTableOffset"], "5");
@@ -559,10 +561,10 @@ mod tests {
         let body = [0, 0, 0, 8, 1, 2, 3, 4, 0, 0, 0, 4];
         let (bytes, _) = frame(header, &body);
         assert_eq!(ResponseView::take(&bytes[..bytes.len() - 1]).unwrap(), None);
-        let (answer, used) = ResponseView::take(&bytes).unwrap().unwrap();
-        assert_eq!((answer.code, answer.slot, used), (0, 5, bytes.len()));
-        assert_eq!(answer.field("nextBeginOffset"), Some(42));
-        assert_eq!(answer.records(), 2);
+        let (response, used) = ResponseView::take(&bytes).unwrap().unwrap();
+        assert_eq!((response.code, response.slot, used), (0, 5, bytes.len()));
+        assert_eq!(response.field("nextBeginOffset"), Some(42));
+        assert_eq!(response.records(), 2);
     }
 
     #[test]
@@ -579,9 +581,9 @@ mod tests {
             body.extend_from_slice(&record);
         }
         let (bytes, _) = frame(header, &body);
-        let (answer, _) = ResponseView::take(&bytes).unwrap().unwrap();
+        let (response, _) = ResponseView::take(&bytes).unwrap().unwrap();
         let mut out = Vec::new();
-        assert_eq!(acknowledge(&answer, "T", "G", &mut out), 3);
+        assert_eq!(acknowledge(&response, "T", "G", &mut out), 3);
         let last = String::from_utf8_lossy(&out);
         assert!(last.contains(r#""5 99 1800000 3 0 bench 2 6","offset":"6","queueId":"2""#));
     }

@@ -160,9 +160,9 @@ impl GrpcWorker {
         let request = SendMessageRequest {
             messages: vec![message],
         };
-        let answers: Vec<SendMessageResponse> = self.client.call("SendMessage", &request).await?;
-        let answer = answers.first().context("no answer")?;
-        checked(answer.status.as_ref())?;
+        let responses: Vec<SendMessageResponse> = self.client.call("SendMessage", &request).await?;
+        let response = responses.first().context("no answer")?;
+        checked(response.status.as_ref())?;
         Ok(1)
     }
 
@@ -185,13 +185,16 @@ impl GrpcWorker {
             long_polling_timeout: Some(POLL.into()),
             ..ReceiveMessageRequest::default()
         };
-        let answers: Vec<ReceiveMessageResponse> =
+        let responses: Vec<ReceiveMessageResponse> =
             self.client.call("ReceiveMessage", &request).await?;
-        if let Some(status) = answers.iter().find_map(|answer| answer.status.as_ref()) {
+        if let Some(status) = responses
+            .iter()
+            .find_map(|response| response.status.as_ref())
+        {
             checked(Some(status))?;
         }
-        let entries = answers.into_iter().filter_map(|answer| {
-            let system = answer.message?.system_properties?;
+        let entries = responses.into_iter().filter_map(|response| {
+            let system = response.message?.system_properties?;
             Some(AckMessageEntry {
                 message_id: system.message_id,
                 receipt_handle: system.receipt_handle?,
@@ -203,8 +206,12 @@ impl GrpcWorker {
             topic: Some(Resource::named(&self.topic)),
             entries: entries.collect(),
         };
-        let answers: Vec<AckMessageResponse> = self.client.call("AckMessage", &request).await?;
-        checked(answers.first().and_then(|answer| answer.status.as_ref()))?;
+        let responses: Vec<AckMessageResponse> = self.client.call("AckMessage", &request).await?;
+        checked(
+            responses
+                .first()
+                .and_then(|response| response.status.as_ref()),
+        )?;
         Ok(request.entries.len() as u64)
     }
 }
@@ -270,25 +277,25 @@ impl GrpcClient {
         message: &Q,
     ) -> Result<Vec<A>> {
         let mut requests = self.requests.clone().ready().await?;
-        let (answer, mut sending) = requests.send_request(self.request(method)?, false)?;
+        let (response, mut sending) = requests.send_request(self.request(method)?, false)?;
         sending.send_data(with_prefix(message)?, true)?;
-        let answer = answer.await?;
-        let refused = failure_reason(answer.headers());
-        let mut body = answer.into_body();
-        let (mut bytes, mut answers) = (BytesMut::new(), Vec::new());
+        let response = response.await?;
+        let refused = failure_reason(response.headers());
+        let mut body = response.into_body();
+        let (mut bytes, mut responses) = (BytesMut::new(), Vec::new());
         while let Some(part) = body.data().await {
             let part = part?;
             body.flow_control().release_capacity(part.len())?;
             bytes.extend_from_slice(&part);
-            while let Some(answer) = take(&mut bytes)? {
-                answers.push(answer);
+            while let Some(response) = take(&mut bytes)? {
+                responses.push(response);
             }
         }
         let trailers = body.trailers().await?;
         let refused = refused.or_else(|| failure_reason(trailers.as_ref()?));
         match refused {
             Some(refused) => bail!("{method}: {refused}"),
-            None => Ok(answers),
+            None => Ok(responses),
         }
     }
 
@@ -323,13 +330,13 @@ impl GrpcClient {
             ..TelemetryCommand::default()
         };
         let mut requests = self.requests.clone().ready().await?;
-        let (answer, mut sending) = requests.send_request(self.request("Telemetry")?, false)?;
+        let (response, mut sending) = requests.send_request(self.request("Telemetry")?, false)?;
         sending.send_data(with_prefix(&report)?, false)?;
-        let answer = answer.await?;
-        if let Some(refused) = failure_reason(answer.headers()) {
+        let response = response.await?;
+        if let Some(refused) = failure_reason(response.headers()) {
             bail!("{refused}");
         }
-        let mut body = answer.into_body();
+        let mut body = response.into_body();
         let first = body.data().await.context("no answer")??;
         body.flow_control().release_capacity(first.len())?;
         tokio::spawn(async move {

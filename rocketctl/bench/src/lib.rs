@@ -1,7 +1,7 @@
 //! A load generator for any RocketMQ broker.
 //!
 //! Users run it with `rocketctl bench`. The program `bench` of this crate, which is not released, uses it to compare
-//! our broker with the original.
+//! our broker with upstream.
 
 #![cfg(target_os = "linux")] // epoll and /proc
 

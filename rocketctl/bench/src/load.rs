@@ -1,7 +1,7 @@
 //! Puts load on one broker: many connections with several requests in flight, in one thread with one epoll, so that the
 //! generator itself needs little CPU time.
 //!
-//! In a closed loop each answer is followed by the next request. In an open loop requests are due at fixed times, and
+//! In a closed loop each response is followed by the next request. In an open loop requests are due at fixed times, and
 //! the latency counts from that time and not from the actual send (no coordinated omission).
 
 use std::io::{Read, Write};
@@ -23,13 +23,13 @@ use crate::frames::{PullOptions, RequestTemplate, ResponseView, acknowledge, end
 use crate::process;
 use crate::socket::{self, NonBlockingSocket};
 
-/// Longest wait for missing answers at the end of the measurement.
+/// Longest wait for missing responses at the end of the measurement.
 pub(crate) const DRAIN: Duration = Duration::from_secs(10);
-/// Size of a connection's read buffer; it grows to the largest answer.
+/// Size of a connection's read buffer; it grows to the largest response.
 const READ_BUFFER: usize = 256 * 1024;
 /// Identifies the events of the timer of an open loop. Connections are numbered from 0.
 const TICK: u64 = u64::MAX;
-/// Answers to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter accepted none of those that
+/// Responses to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter accepted none of those that
 /// the broker looked at (PULL_RETRY_IMMEDIATELY).
 const QUEUE_END: i32 = 19;
 const NO_MATCH: i32 = 20;
@@ -151,17 +151,17 @@ pub fn waiting_pulls(
         &mut requests,
     );
     stream.write_all(&requests)?;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     loop {
         let mut some = [0; 4096];
         let got = stream.read(&mut some)?;
         ensure!(got > 0, "the broker closed the connection");
-        answers.extend_from_slice(&some[..got]);
-        if let Some((answer, _)) = ResponseView::take(&answers)? {
+        responses.extend_from_slice(&some[..got]);
+        if let Some((response, _)) = ResponseView::take(&responses)? {
             ensure!(
-                answer.slot == queues,
+                response.slot == queues,
                 "a pull did not wait: {}",
-                answer.remark()
+                response.remark()
             );
             return Ok(stream);
         }
@@ -558,20 +558,20 @@ impl LoadGenerator<'_> {
         let link = &mut self.links[n];
         link.socket.read(&mut link.input, &mut link.filled)?;
         let (now, mut at) = (Instant::now(), 0);
-        while let Some((answer, used)) = ResponseView::take(&link.input[at..link.filled])? {
+        while let Some((response, used)) = ResponseView::take(&link.input[at..link.filled])? {
             at += used;
-            let Some(slot) = link.slots.get_mut(answer.slot as usize) else {
-                bail!("an answer for slot {}", answer.slot)
+            let Some(slot) = link.slots.get_mut(response.slot as usize) else {
+                bail!("an answer for slot {}", response.slot)
             };
             if let WorkloadKind::Pop {
                 acknowledge: true, ..
             } = self.load.kind
-                && answer.code == 0
+                && response.code == 0
             {
                 let (_, open) = &mut slot.popped;
                 if *open == 0 {
                     let messages = acknowledge(
-                        &answer,
+                        &response,
                         &self.load.topic,
                         &self.load.group,
                         &mut link.output,
@@ -585,45 +585,45 @@ impl LoadGenerator<'_> {
                 }
             }
             if matches!(self.load.kind, WorkloadKind::Transactions { .. })
-                && answer.code == 0
-                && end_transaction(&answer, &mut link.output)
+                && response.code == 0
+                && end_transaction(&response, &mut link.output)
             {
                 continue;
             }
             let micros = now.saturating_duration_since(slot.due).as_micros() as u64;
-            link.idle.push(answer.slot);
+            link.idle.push(response.slot);
             let messages = match self.load.kind {
                 WorkloadKind::Send { .. } | WorkloadKind::Transactions { .. } => {
-                    u64::from(answer.code == 0)
+                    u64::from(response.code == 0)
                 }
                 WorkloadKind::Pull { .. } => {
-                    let (from, next) = (link.offset, answer.field("nextBeginOffset"));
+                    let (from, next) = (link.offset, response.field("nextBeginOffset"));
                     // At the end of the queue, pulls start again at its beginning.
-                    link.offset = match (answer.code, next, answer.field("maxOffset")) {
+                    link.offset = match (response.code, next, response.field("maxOffset")) {
                         (0 | NO_MATCH, Some(next), Some(max)) if next < max => next as u64,
-                        (_, _, _) => answer.field("minOffset").unwrap_or(0).max(0) as u64,
+                        (_, _, _) => response.field("minOffset").unwrap_or(0).max(0) as u64,
                     };
-                    match answer.code {
+                    match response.code {
                         0 | NO_MATCH if self.load.filter.is_some() => {
                             next.map_or(0, |next| (next as u64).saturating_sub(from))
                         }
-                        0 => answer.records(),
+                        0 => response.records(),
                         _ => 0,
                     }
                 }
-                WorkloadKind::Pop { acknowledge, .. } => match (answer.code, acknowledge) {
+                WorkloadKind::Pop { acknowledge, .. } => match (response.code, acknowledge) {
                     (0, true) => slot.popped.0,
-                    (0, false) => answer.records(),
+                    (0, false) => response.records(),
                     _ => 0,
                 },
             };
             tally.messages += messages;
             if messages == 0
-                && !(answer.code == QUEUE_END
+                && !(response.code == QUEUE_END
                     && matches!(self.load.kind, WorkloadKind::Pull { .. }))
             {
                 tally.failures += 1;
-                tally.first_failure.get_or_insert_with(|| answer.remark());
+                tally.first_failure.get_or_insert_with(|| response.remark());
             } else {
                 tally.latency.saturating_record(micros.max(1));
             }
@@ -691,11 +691,11 @@ mod tests {
                             u32::from_be_bytes(frame[..4].try_into().unwrap()) as usize;
                         let header: serde_json::Value =
                             serde_json::from_slice(&frame[4..4 + header_len]).unwrap();
-                        let answer =
+                        let response =
                             format!(r#"{{"code":0,"flag":1,"opaque":{}}}"#, header["opaque"]);
-                        let mut out = ((4 + answer.len()) as u32).to_be_bytes().to_vec();
-                        out.extend_from_slice(&(answer.len() as u32).to_be_bytes());
-                        out.extend_from_slice(answer.as_bytes());
+                        let mut out = ((4 + response.len()) as u32).to_be_bytes().to_vec();
+                        out.extend_from_slice(&(response.len() as u32).to_be_bytes());
+                        out.extend_from_slice(response.as_bytes());
                         stream.write_all(&out).unwrap();
                     }
                 });

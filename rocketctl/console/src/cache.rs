@@ -1,7 +1,7 @@
-//! The answers of name servers and brokers, shared by all browsers.
+//! The responses of name servers and brokers, shared by all browsers.
 //!
-//! An answer is asked for only when a page needs it, and not again while it is fresh. A page waits for answers only
-//! until its own time limit; the question goes on, and the next page has the answer. A server that did not answer is
+//! A response is asked for only when a page needs it, and not again while it is fresh. A page waits for responses only
+//! until its own time limit; the request goes on, and the next page has the response. A server that did not answer is
 //! left alone for a while, so no page waits for it twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -18,7 +18,7 @@ use protocol::response_code;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
-/// Time that a page waits for answers.
+/// Time that a page waits for responses.
 const PAGE_WAIT: Duration = Duration::from_millis(600);
 /// Requests to all servers at the same time.
 const MAX_REQUESTS: usize = 32;
@@ -26,9 +26,9 @@ const MAX_REQUESTS: usize = 32;
 const MAX_REQUESTS_PER_SERVER: usize = 8;
 /// A server that did not answer is asked again after this time.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// An answer that is older than it may be by this time is not shown while the server is asked again.
+/// A response that is older than it may be by this time is not shown while the server is asked again.
 const STALE_AFTER: Duration = Duration::from_secs(5);
-/// Answers that no page has used for this time are forgotten.
+/// Responses that no page has used for this time are forgotten.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
 /// Points of a trend: half an hour with the interval in which pages are refreshed.
 const MAX_POINTS: usize = 360;
@@ -37,35 +37,35 @@ const MAX_TRENDS: usize = 2_000;
 /// Topics of one group whose waiting times are asked for.
 const MAX_TIMED_TOPICS: usize = 8;
 
-/// How old an answer may be on a page about one thing, and in a list.
+/// How old a response may be on a page about one thing, and in a list.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// Time between two questions of a page that asks all brokers. With many brokers, each of them is asked less often.
+/// Time between two requests of a page that asks all brokers. With many brokers, each of them is asked less often.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// The same for what seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// How old the answers on a page about all brokers may be.
+/// How old the responses on a page about all brokers may be.
 fn cluster_wide_ttl(brokers: usize, questions_each: usize) -> Duration {
-    let questions = u32::try_from(brokers * questions_each).unwrap_or(u32::MAX);
-    DETAIL_TTL.max(REQUEST_SPACING.saturating_mul(questions))
+    let requests = u32::try_from(brokers * questions_each).unwrap_or(u32::MAX);
+    DETAIL_TTL.max(REQUEST_SPACING.saturating_mul(requests))
 }
 
-/// The last answer to a question.
+/// The last response to a request.
 #[derive(Debug)]
 pub(crate) struct Cached<T> {
     /// `None` if the server has not answered.
     pub(crate) value: Option<Arc<T>>,
     pub(crate) at_ms: i64,
-    /// The answer before, for rates.
+    /// The response before, for rates.
     pub(crate) before: Option<(i64, Arc<T>)>,
-    /// Why there is no answer; `None` if it is still on its way.
+    /// Why there is no response; `None` if it is still on its way.
     pub(crate) failure: Option<String>,
     /// The server did answer, but with an error, for example because the user has no permission.
     pub(crate) refused: bool,
 }
 
-/// Brokers whose answers are missing on a page.
+/// Brokers whose responses are missing on a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MissingBrokers {
@@ -83,7 +83,7 @@ impl MissingBrokers {
         }
     }
 
-    /// Looks for missing answers among those of the brokers with these names.
+    /// Looks for missing responses among those of the brokers with these names.
     pub(crate) fn of<'a, T: 'a>(known: impl Iterator<Item = (&'a String, &'a Cached<T>)>) -> Self {
         let mut missing = Self::default();
         for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
@@ -94,9 +94,11 @@ impl MissingBrokers {
 
     /// Brokers that have not answered at all.
     pub(crate) fn unreachable(&self) -> Vec<String> {
-        let silent = self.silent.iter();
-        let silent = silent.filter(|broker| !self.refused.contains(broker));
-        silent.cloned().collect()
+        self.silent
+            .iter()
+            .filter(|broker| !self.refused.contains(broker))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn sort_and_dedup(&mut self) {
@@ -107,7 +109,7 @@ impl MissingBrokers {
     }
 }
 
-/// Why a question has no answer.
+/// Why a request has no response.
 struct FetchError {
     why: String,
     /// See [`Cached::refused`].
@@ -143,14 +145,14 @@ struct CacheEntry<T> {
     known: Cached<T>,
     asked: Option<Instant>,
     used: Instant,
-    /// Closed when the question that is on its way has its answer.
+    /// Closed when the request that is on its way has its response.
     running: Option<watch::Receiver<()>>,
 }
 
-/// Server and subject of a question.
+/// Server and subject of a request.
 type CacheKey = (String, String);
 
-/// Answers to one kind of question.
+/// Responses to one kind of request.
 struct TtlCache<T>(Arc<Mutex<HashMap<CacheKey, CacheEntry<T>>>>);
 
 impl<T> Default for TtlCache<T> {
@@ -199,11 +201,11 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                 entry.asked = Some(now);
                 entry.running = Some(running);
                 let (memo, servers, key) = (self.0.clone(), look.servers.clone(), key.clone());
-                let question = ask(servers.admin.clone());
+                let request = ask(servers.admin.clone());
                 tokio::spawn(async move {
-                    let answer = servers.request(&key.0, question).await;
+                    let response = servers.request(&key.0, request).await;
                     if let Some(entry) = memo.lock().get_mut(&key) {
-                        entry.known.update(answer);
+                        entry.known.update(response);
                         entry.running = None;
                     }
                     drop(done);
@@ -236,8 +238,8 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
 }
 
 impl<T> Cached<T> {
-    fn update(&mut self, answer: Result<T, FetchError>) {
-        match answer {
+    fn update(&mut self, response: Result<T, FetchError>) {
+        match response {
             Ok(value) => {
                 let last = self.value.take().map(|value| (self.at_ms, value));
                 self.before = last;
@@ -370,7 +372,7 @@ impl RecentBrokerGroups {
     }
 }
 
-/// All answers of one cluster.
+/// All responses of one cluster.
 pub(crate) struct ClusterCache {
     servers: Arc<ThrottledAdmin>,
     table: TtlCache<ClusterInfo>,
@@ -393,7 +395,7 @@ pub(crate) struct ClusterCache {
     trends: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
 }
 
-/// One page's view of the answers, with its time limit.
+/// One page's view of the responses, with its time limit.
 pub(crate) struct CacheReader {
     servers: Arc<ThrottledAdmin>,
     cluster: Arc<ClusterCache>,
@@ -583,8 +585,11 @@ impl CacheReader {
                 .get(self, address, topic, LONG_TTL, ask)
         });
         let known = join_all(asked).await;
-        let values = known.iter().filter_map(|known| known.value.as_ref());
-        values.flat_map(|groups| groups.iter().cloned()).collect()
+        known
+            .iter()
+            .filter_map(|known| known.value.as_ref())
+            .flat_map(|groups| groups.iter().cloned())
+            .collect()
     }
 
     /// The names of all groups, and the brokers that have not answered.
@@ -644,7 +649,7 @@ impl CacheReader {
             .await
     }
 
-    /// The connected consumers of a group; `None` within the answer if there are none.
+    /// The connected consumers of a group; `None` within the response if there are none.
     pub(crate) async fn members(
         &self,
         address: &str,
@@ -792,9 +797,9 @@ impl CacheReader {
     }
 }
 
-/// A broker that refuses a question has nothing of this kind, unless the user has no permission to ask.
-fn unless_forbidden<T>(answer: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
-    match answer {
+/// A broker that refuses a request has nothing of this kind, unless the user has no permission to ask.
+fn unless_forbidden<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
+    match response {
         Ok(value) => Ok(Some(value)),
         Err(AdminError::Refused { code, .. }) if code != response_code::NO_PERMISSION => Ok(None),
         Err(error) => Err(error),

@@ -81,8 +81,8 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
             for address in args.which.addresses(&admin).await? {
-                let figures = admin.broker_runtime_info(&address).await?;
-                all.insert(address, figures);
+                let stats = admin.broker_runtime_info(&address).await?;
+                all.insert(address, stats);
             }
             args.output.show(&all, || show(&all, None))
         }

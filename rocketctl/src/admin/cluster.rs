@@ -73,8 +73,8 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
         {
             for (id, address) in &data.broker_addrs {
                 // If a broker does not answer, the table has only what the name server knows about it.
-                let figures = admin.broker_runtime_info(address).await.unwrap_or_default();
-                let text = |key: &str| figures.get(key).cloned().unwrap_or_default();
+                let stats = admin.broker_runtime_info(address).await.unwrap_or_default();
+                let text = |key: &str| stats.get(key).cloned().unwrap_or_default();
                 let number = |key: &str| {
                     text(key)
                         .split_whitespace()
@@ -91,7 +91,7 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
                     in_tps: number("putTps"),
                     out_tps: number("getTransferredTps"),
                     disk_ratio: number("commitLogDiskRatio"),
-                    active: text("brokerActive") != "false" && !figures.is_empty(),
+                    active: text("brokerActive") != "false" && !stats.is_empty(),
                 });
             }
         }

@@ -88,9 +88,10 @@ async fn masters(
     }
     let admin = admin(&global.name_servers()?);
     let masters = masters_of(&admin, target.cluster.as_deref()).await?;
-    match masters.is_empty() {
-        true => bail!("no master is registered"),
-        false => Ok((admin, masters.into_values().collect())),
+    if masters.is_empty() {
+        bail!("no master is registered")
+    } else {
+        Ok((admin, masters.into_values().collect()))
     }
 }
 
@@ -110,9 +111,10 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> Result<()>
                 admin.delete_user(&master, &args.user).await?;
                 say!("deleted {} on {master}", args.user);
             }
-            match is_known {
-                true => Ok(()),
-                false => bail!("there is no user {}", args.user),
+            if is_known {
+                Ok(())
+            } else {
+                bail!("there is no user {}", args.user)
             }
         }
         UserCommand::Import(args) => import(global, args).await,
@@ -143,9 +145,10 @@ fn password(args: &UserCreateArgs) -> Result<String> {
 /// The name of a topic or group in an option, without spaces around it. It may end with `*`.
 fn resource<'a>(option: &str, text: &'a str) -> Result<&'a str> {
     let name = text.trim();
-    match name == "*" || is_valid_name(name.strip_suffix('*').unwrap_or(name)) {
-        true => Ok(name),
-        false => bail!("{option}: {name:?} is not the name of a topic or consumer group"),
+    if name == "*" || is_valid_name(name.strip_suffix('*').unwrap_or(name)) {
+        Ok(name)
+    } else {
+        bail!("{option}: {name:?} is not the name of a topic or consumer group")
     }
 }
 
@@ -258,8 +261,9 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     args.output.show(&rows, || {
         let mut table = TextTable::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
         for (broker, user, policies) in &all {
-            let entries = policies.iter().flat_map(|policy| &policy.entries);
-            let entries: Vec<String> = entries
+            let entries: Vec<String> = policies
+                .iter()
+                .flat_map(|policy| &policy.entries)
                 .map(|e| format!("{} {} {}", e.decision, e.actions.join(","), e.resource))
                 .collect();
             table.row([
@@ -296,10 +300,9 @@ mod tests {
     #[test]
     fn a_broker_that_does_not_use_its_users_is_named_with_the_reason() {
         let config = |keys: &[&str]| {
-            let values = keys
-                .iter()
-                .map(|key| ((*key).to_owned(), "true".to_owned()));
-            values.collect()
+            keys.iter()
+                .map(|key| ((*key).to_owned(), "true".to_owned()))
+                .collect()
         };
         assert_eq!(
             auth_disabled_reason(&config(&["authenticationEnabled"])),

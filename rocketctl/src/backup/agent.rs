@@ -60,7 +60,7 @@ struct BackupRequest {
     keep_seconds: Option<u32>,
 }
 
-/// The answer to such a request.
+/// The response to such a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackupResponse {
@@ -155,10 +155,11 @@ impl AgentState {
             return true;
         };
         let signature = headers.get(AUTHORIZATION);
-        let signed = uri.path_and_query().zip(signature);
-        signed.is_some_and(|(path, signature)| {
-            secret.is_signature(path.as_str(), signature.as_bytes())
-        })
+        uri.path_and_query()
+            .zip(signature)
+            .is_some_and(|(path, signature)| {
+                secret.is_signature(path.as_str(), signature.as_bytes())
+            })
     }
 
     fn request_backup(&self, name: &str, wish: BackupRequest) -> Option<BackupResponse> {
@@ -196,12 +197,15 @@ impl AgentState {
     /// The names that wait for a backup, each with the time until it may begin.
     fn pending_requests(&self) -> Vec<(String, BackupRequest, Duration)> {
         let known = self.status.lock();
-        let open = known.names.iter().filter(|(_, asked)| asked.done.is_none());
-        open.map(|(name, asked)| {
-            let rest = SYNC_DELAY.saturating_sub(asked.at.elapsed());
-            (name.clone(), asked.request.clone(), rest)
-        })
-        .collect()
+        known
+            .names
+            .iter()
+            .filter(|(_, asked)| asked.done.is_none())
+            .map(|(name, asked)| {
+                let rest = SYNC_DELAY.saturating_sub(asked.at.elapsed());
+                (name.clone(), asked.request.clone(), rest)
+            })
+            .collect()
     }
 
     /// The pause until the next backup, which may be needed earlier for a name.
@@ -281,9 +285,10 @@ pub(super) async fn run(
         let rest = async {
             // A new broker creates it soon.
             let is_well = args.store.exists() && agent.run_once().await;
-            let rest = match is_well {
-                true => every.saturating_sub(began.elapsed()),
-                false => pause.min(every),
+            let rest = if is_well {
+                every.saturating_sub(began.elapsed())
+            } else {
+                pause.min(every)
             };
             pause = if is_well { INITIAL_BACKOFF } else { rest * 2 };
             tokio::select! {

@@ -25,7 +25,7 @@ pub(crate) enum BackupCommand {
     List(BackupListArgs),
     /// Read all objects that a restore needs, and compare their checksums
     Verify(BackupVerifyArgs),
-    /// Restore a broker's store into an empty folder
+    /// Restore a broker's store into an empty directory
     Restore(BackupRestoreArgs),
     /// Delete old backups
     Prune(BackupPruneArgs),
@@ -37,12 +37,12 @@ pub(crate) enum BackupCommand {
 #[derive(Args, Debug)]
 pub(crate) struct BackupCreateArgs {
     /// The broker's store (storePathRootDir)
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     store: PathBuf,
     /// The commit log, if storePathCommitLog or storePathDLedgerCommitLog is set
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     commit_log: Option<PathBuf>,
-    /// Where to save: s3://bucket/folder, or a folder. Each broker group needs its own
+    /// Where to save: s3://bucket/directory, or a directory. Each broker group needs its own
     #[arg(long, value_name = "URL")]
     to: String,
     /// Continue, with a backup in this interval, for example 30s
@@ -64,7 +64,7 @@ pub(crate) struct BackupCreateArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupListArgs {
-    /// s3://bucket/folder, or a folder
+    /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
     #[arg(short, long, value_enum, default_value_t)]
@@ -73,7 +73,7 @@ pub(crate) struct BackupListArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupVerifyArgs {
-    /// s3://bucket/folder, or a folder
+    /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
     /// Check what a restore to this time needs (default: the newest backup)
@@ -83,11 +83,11 @@ pub(crate) struct BackupVerifyArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupRestoreArgs {
-    /// s3://bucket/folder, or a folder
+    /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
-    /// An empty folder, which becomes the store of a new broker (storePathRootDir)
-    #[arg(long, value_name = "FOLDER")]
+    /// An empty directory, which becomes the store of a new broker (storePathRootDir)
+    #[arg(long, value_name = "DIR")]
     to: PathBuf,
     /// Restore the state of this time: 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in local time (default: the newest
     /// backup)
@@ -103,7 +103,7 @@ pub(crate) struct BackupRestoreArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupPruneArgs {
-    /// s3://bucket/folder, or a folder
+    /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
     /// A restore remains possible to any time in this period before now, for example 7d
@@ -141,7 +141,7 @@ fn at(text: &str) -> Result<Timestamp> {
         .timestamp())
 }
 
-/// The id becomes the name of a folder.
+/// The id becomes the name of a directory.
 fn member(text: &str) -> Result<String> {
     match names::member_ordinal(text) {
         Some(ordinal) if ordinal >= 0 => Ok(text.to_owned()),
@@ -215,22 +215,22 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
                 }
                 restored => restored?,
             };
-            let folder = std::path::absolute(&args.to)?;
+            let directory = std::path::absolute(&args.to)?;
             say!(
                 "restored {} to {}, with the topics, consumer groups and consumer offsets of {}",
                 size(restored.bytes),
-                folder.display(),
+                directory.display(),
                 time(restored.state_time)
             );
             match member {
                 None => say!(
                     "start a broker with storePathRootDir={}, under any brokerName",
-                    folder.display()
+                    directory.display()
                 ),
                 Some(id) => say!(
                     "start the member {id} of a new group with storePathRootDir={}; the group begins when all its members are \
-                     there, each with this backup or with an empty folder",
-                    folder.display()
+                     there, each with this backup or with an empty directory",
+                    directory.display()
                 ),
             }
             Ok(())
@@ -272,7 +272,7 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     if let Some(name) = &args.name {
         ensure!(
             created.copied.is_none(),
-            "there is no backup {name}: the broker is still copying its log, or is a new one with the folder of another"
+            "there is no backup {name}: the broker is still copying its log, or is a new one with the directory of another"
         );
         source.name(&to, name, "", None).await?;
     }

@@ -15,7 +15,7 @@ use crate::output::time;
 
 #[derive(Args, Debug)]
 pub(crate) struct RestorePodArgs {
-    /// The folder with a folder for each pod of the old cluster
+    /// The directory with a directory for each pod of the old cluster
     #[arg(long, value_name = "URL")]
     from: String,
     /// The name of the old cluster
@@ -25,7 +25,7 @@ pub(crate) struct RestorePodArgs {
     #[arg(long, value_name = "NAME")]
     pod: String,
     /// The broker's store
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     to: PathBuf,
     /// Restore nothing if this file exists. The file `groups` beside it has the number of broker groups of the new cluster
     #[arg(long, value_name = "FILE")]
@@ -56,10 +56,10 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
         say!("{} copies everything from its master", args.pod);
         return Ok(());
     }
-    let folders = BackupRepository::open(&args.from)?.subdirectories().await?;
+    let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
     let point = point(args.at, args.name.as_ref());
     let found = async |group| {
-        let members = group_backups(&folders, &args.cluster, group).map_err(|there| {
+        let members = group_backups(&directories, &args.cluster, group).map_err(|there| {
             anyhow!(
                 "{} contains no backup of a cluster {}; it has those of {there}",
                 args.from,
@@ -114,13 +114,13 @@ fn broker(pod: &str) -> Option<(i32, i32)> {
 /// Finds the backups of all brokers of a group, by the names of their pods. There are none if the cluster did not have this
 /// group. If there is no such cluster, the error names those that are there.
 fn group_backups<T: Clone>(
-    folders: &BTreeMap<String, T>,
+    directories: &BTreeMap<String, T>,
     cluster: &str,
     group: i32,
 ) -> Result<Vec<T>, String> {
     let mut clusters = BTreeSet::new();
     let mut members = Vec::new();
-    for (pod, folder) in folders {
+    for (pod, directory) in directories {
         let Some((of_group, ordinal)) = broker(pod) else {
             continue;
         };
@@ -128,7 +128,7 @@ fn group_backups<T: Clone>(
         let owner = pod.strip_suffix(&suffix).unwrap_or_default();
         clusters.insert(owner);
         if owner == cluster && of_group == group {
-            members.push(folder.clone());
+            members.push(directory.clone());
         }
     }
     match clusters.contains(cluster) {
@@ -210,9 +210,9 @@ mod tests {
             "a-broker-0-broker-1-0",
             "other",
         ];
-        let folders = pods.map(|pod| (pod.to_owned(), pod));
-        let folders = BTreeMap::from(folders);
-        let of = |cluster, group| group_backups(&folders, cluster, group);
+        let directories = pods.map(|pod| (pod.to_owned(), pod));
+        let directories = BTreeMap::from(directories);
+        let of = |cluster, group| group_backups(&directories, cluster, group);
         assert_eq!(of("shop", 0).unwrap(), &pods[..2]);
         assert_eq!(of("shop", 10).unwrap(), ["shop-broker-10-0"]);
         assert_eq!(of("a-broker-0", 1).unwrap(), ["a-broker-0-broker-1-0"]);

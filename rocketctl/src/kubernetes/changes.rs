@@ -41,8 +41,9 @@ pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>)
 /// One line for each kind of change.
 fn compare(old: &ClusterManifest, new: &ClusterManifest) -> Vec<String> {
     let pods = |manifest: &ClusterManifest| -> BTreeMap<String, String> {
-        let pods = desired_pods(&manifest.cluster).into_iter();
-        pods.map(|wanted| (wanted.pod, wanted.stateful_set))
+        desired_pods(&manifest.cluster)
+            .into_iter()
+            .map(|wanted| (wanted.pod, wanted.stateful_set))
             .collect()
     };
     let (before, after) = (pods(old), pods(new));

@@ -323,8 +323,10 @@ impl Kubectl {
     fn pod(&self, cluster: &str, wanted: &str) -> Result<String> {
         let of = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=broker");
         let list = self.json(&["get", "pods", "-l", &of])?;
-        let pods = list["items"].as_array().into_iter().flatten();
-        let pods: Vec<&str> = pods
+        let pods: Vec<&str> = list["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
             .filter_map(|pod| pod["metadata"]["name"].as_str())
             .collect();
         find(&pods, wanted).map(str::to_owned).with_context(|| {

@@ -90,8 +90,10 @@ fn text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
         out += &format!("  for clients outside that speak gRPC: {grpc}\n");
     }
     if let Some(console) = &status.console {
-        let address = console.external_address.as_ref();
-        let address = address.unwrap_or(&console.address);
+        let address = console
+            .external_address
+            .as_ref()
+            .unwrap_or(&console.address);
         let state = if console.ready { "" } else { " (not ready)" };
         out += &format!("  console: {address}{state}\n");
     }
@@ -129,13 +131,16 @@ fn state(broker: &BrokerStatus) -> &'static str {
 }
 
 fn waits(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
-    let lines = status.waiting.iter().map(|wait| {
-        let Time(since) = &wait.since;
-        let seconds = u64::try_from(now.as_second() - since.as_second()).unwrap_or(0);
-        let since = format_duration(Duration::from_secs(seconds));
-        format!("waits for {since}: {}\n", wait.message)
-    });
-    lines.collect()
+    status
+        .waiting
+        .iter()
+        .map(|wait| {
+            let Time(since) = &wait.since;
+            let seconds = u64::try_from(now.as_second() - since.as_second()).unwrap_or(0);
+            let since = format_duration(Duration::from_secs(seconds));
+            format!("waits for {since}: {}\n", wait.message)
+        })
+        .collect()
 }
 
 /// What the operator does next, and why it waits.

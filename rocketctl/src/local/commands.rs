@@ -111,8 +111,8 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
     let text = manifest::read(&args.file)?;
     let first = manifest::check(&args.file, &text, None)?;
     first.check_owners(&args.file)?;
-    let folder = root.cluster(&first.cluster.namespace, &first.cluster.name);
-    let old = match std::fs::read_to_string(folder.manifest()) {
+    let directory = root.cluster(&first.cluster.namespace, &first.cluster.name);
+    let old = match std::fs::read_to_string(directory.manifest()) {
         Ok(old) => manifest::parse(&old, None).ok(),
         Err(_) => None,
     };
@@ -124,10 +124,10 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
             eprintln!("warning: {}: {warning}", args.file.display());
         }
     }
-    std::fs::create_dir_all(&folder.path)
-        .with_context(|| format!("cannot create the folder {}", folder.path.display()))?;
+    std::fs::create_dir_all(&directory.path)
+        .with_context(|| format!("cannot create the directory {}", directory.path.display()))?;
 
-    let Some(lock) = folder.lock()? else {
+    let Some(lock) = directory.lock()? else {
         let had_console = old.as_ref().is_some_and(|old| old.console.is_some());
         if args.console.is_some() || manifest.console.is_some() && !had_console {
             eprintln!("warning: a running cluster gets no console: use `rocketctl console`");
@@ -138,7 +138,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
                 "warning: the console still signs in as before: use `rocketctl console`, or `rocketctl down` and `up`"
             );
         }
-        return update(&folder, args, &text, &manifest, old.as_ref());
+        return update(&directory, args, &text, &manifest, old.as_ref());
     };
     let groups = manifest.cluster.broker.groups;
     if let Some(had) = old.map(|old| old.cluster.broker.groups)
@@ -148,7 +148,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
             "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
         );
     }
-    folder.set_removal_pending(false)?;
+    directory.set_removal_pending(false)?;
     // The port is free, or nothing starts.
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
@@ -165,18 +165,18 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
         // The background process opens the port itself.
         let console = console.take().map(|console| console.address());
         // All mistakes are reported here, before the program continues in the background.
-        prepare(root, &folder, &manifest, args.single_address)?;
+        prepare(root, &directory, &manifest, args.single_address)?;
         drop(lock);
         if !manifest::is_stdin(&args.file) {
-            return detach(root, &folder, args, console, &args.file);
+            return detach(root, &directory, args, console, &args.file);
         }
         // The background process cannot read this standard input.
-        folder.replace("cluster.yaml", text.as_bytes())?;
-        return detach(root, &folder, args, console, &folder.manifest());
+        directory.replace("cluster.yaml", text.as_bytes())?;
+        return detach(root, &directory, args, console, &directory.manifest());
     }
-    let step = prepare(root, &folder, &manifest, args.single_address)?;
-    folder.replace("cluster.yaml", text.as_bytes())?;
-    let supervisor = Supervisor::new(folder.clone(), lock)?;
+    let step = prepare(root, &directory, &manifest, args.single_address)?;
+    directory.replace("cluster.yaml", text.as_bytes())?;
+    let supervisor = Supervisor::new(directory.clone(), lock)?;
     let started = Instant::now();
     let mut progress = ProgressPrinter::new(started, args.supervise);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -195,8 +195,8 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
     if !args.supervise {
         say!(
             "{} is stopped; its data stays in {}",
-            folder.title(),
-            folder.path.display()
+            directory.title(),
+            directory.path.display()
         );
     }
     Ok(())
@@ -210,21 +210,23 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 /// The cluster is running already: gives the supervisor the changed file, or says that nothing has changed. Broker groups
 /// that the file no longer has are emptied first.
 fn update(
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     args: &UpArgs,
     text: &str,
     new: &ClusterManifest,
     old: Option<&ClusterManifest>,
 ) -> Result<()> {
-    let title = folder.title();
-    let state = folder
+    let title = directory.title();
+    let state = directory
         .state()
         .with_context(|| format!("{title} is just starting; try again"))?;
     if state.phase == ClusterPhase::Stopping {
         bail!("{title} is just stopping; try again");
     }
-    let addresses = folder.addresses()?.context("addresses.json is missing")?;
-    supervisor::check(folder, new, &addresses).with_context(|| {
+    let addresses = directory
+        .addresses()?
+        .context("addresses.json is missing")?;
+    supervisor::check(directory, new, &addresses).with_context(|| {
         format!(
             "{} is refused, and nothing has changed",
             args.file.display()
@@ -232,12 +234,12 @@ fn update(
     })?;
     if let Some(old) = old {
         let is_smaller = new.cluster.broker.groups < old.cluster.broker.groups;
-        if is_smaller || folder.is_removal_pending() {
-            folder.set_removal_pending(true)?;
+        if is_smaller || directory.is_removal_pending() {
+            directory.set_removal_pending(true)?;
             let show = |why: &str| say!("{why}");
             let limit = args.explicit_timeout();
             block_on(scale_in::drain(&new.cluster, old, &state, limit, show))?;
-            folder.set_removal_pending(false)?;
+            directory.set_removal_pending(false)?;
         }
     }
     let is_same = |old: &ClusterManifest| {
@@ -251,24 +253,24 @@ fn update(
         return Ok(());
     }
     say!("{title} is running already; the changes are applied to it");
-    folder.replace("cluster.yaml", text.as_bytes())?;
+    directory.replace("cluster.yaml", text.as_bytes())?;
     signal(state.supervisor, Signal::USR1).with_context(|| {
         format!(
             "the supervisor of {title} (process {}) is gone",
             state.supervisor
         )
     })?;
-    wait_until_ready(folder, None, Some(&state), args.ready_timeout())
+    wait_until_ready(directory, None, Some(&state), args.ready_timeout())
 }
 
 fn detach(
     root: &DataRoot,
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     args: &UpArgs,
     console: Option<SocketAddr>,
     manifest: &Path,
 ) -> Result<()> {
-    let log = folder.logs().join("supervisor.log");
+    let log = directory.logs().join("supervisor.log");
     let file = File::options()
         .create(true)
         .append(true)
@@ -290,7 +292,7 @@ fn detach(
         command.arg("--allow-changes");
     }
     // The state file of an earlier supervisor must not be taken for that of the new one.
-    let _ = std::fs::remove_file(folder.path.join("state.json"));
+    let _ = std::fs::remove_file(directory.path.join("state.json"));
     let child = command
         .stdin(Stdio::null())
         .stdout(file.try_clone()?)
@@ -299,7 +301,7 @@ fn detach(
         .process_group(0)
         .spawn()
         .context("cannot start the supervisor")?;
-    wait_until_ready(folder, Some(child), None, args.ready_timeout())?;
+    wait_until_ready(directory, Some(child), None, args.ready_timeout())?;
     if let Some(address) = console {
         say!("console: http://{address}/");
     }
@@ -308,7 +310,7 @@ fn detach(
 
 /// Shows progress from the state file until every pod of `revision` is ready.
 fn wait_until_ready(
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     mut supervisor: Option<Child>,
     before: Option<&LocalClusterState>,
     limit: Duration,
@@ -321,7 +323,7 @@ fn wait_until_ready(
     progress.detached = true;
     let mut last = revision;
     loop {
-        let state = folder.state();
+        let state = directory.state();
         if let Some(state) = state.filter(|s| s.revision >= revision) {
             // Users and TLS need several steps, which restart all servers. Each may take this long.
             if state.revision > last {
@@ -341,16 +343,16 @@ fn wait_until_ready(
         {
             bail!(
                 "the supervisor ended ({status}); see {}",
-                folder.logs().join("supervisor.log").display()
+                directory.logs().join("supervisor.log").display()
             );
         }
-        if supervisor.is_none() && !folder.is_running() {
-            bail!("{} was stopped meanwhile", folder.title());
+        if supervisor.is_none() && !directory.is_running() {
+            bail!("{} was stopped meanwhile", directory.title());
         }
         if started.elapsed() > limit {
             bail!(
                 "{} is not ready after {}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
-                folder.title(),
+                directory.title(),
                 format_duration(limit)
             );
         }
@@ -372,15 +374,15 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
         .into_iter()
         .filter(ClusterDir::is_running)
         .collect();
-    let folder = match select(alive, args.cluster.as_deref(), "running") {
-        Ok(folder) => folder,
+    let directory = match select(alive, args.cluster.as_deref(), "running") {
+        Ok(directory) => directory,
         // A stopped cluster can still be deleted.
         Err(_) if args.delete_data => select(root.clusters(), args.cluster.as_deref(), "known")?,
         Err(e) => return Err(e),
     };
-    let title = folder.title();
-    if folder.is_running() {
-        let state = folder
+    let title = directory.title();
+    if directory.is_running() {
+        let state = directory
             .state()
             .with_context(|| format!("{title} is just starting; try again"))?;
         signal(state.supervisor, Signal::TERM).with_context(|| {
@@ -391,8 +393,8 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
         })?;
         let started = Instant::now();
         let mut progress = ProgressPrinter::after(&state);
-        while folder.is_running() {
-            if let Some(state) = folder.state() {
+        while directory.is_running() {
+            if let Some(state) = directory.state() {
                 progress.show(&state);
             }
             if started.elapsed() > DOWN_TIMEOUT {
@@ -403,33 +405,33 @@ pub(crate) fn down(root: &DataRoot, args: &DownArgs) -> Result<()> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        if let Some(state) = folder.state() {
+        if let Some(state) = directory.state() {
             progress.show(&state);
         }
     }
     if args.delete_data {
         // Nobody may start the cluster while it is being deleted.
-        let Some(_lock) = folder.lock()? else {
+        let Some(_lock) = directory.lock()? else {
             bail!("{title} was started again meanwhile; nothing was deleted")
         };
-        std::fs::remove_dir_all(&folder.path)
-            .with_context(|| format!("cannot delete {}", folder.path.display()))?;
+        std::fs::remove_dir_all(&directory.path)
+            .with_context(|| format!("cannot delete {}", directory.path.display()))?;
         say!("{title} is stopped and its data is deleted");
     } else {
         say!(
             "{title} is stopped; its data stays in {}",
-            folder.path.display()
+            directory.path.display()
         );
     }
     Ok(())
 }
 
 pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
-    let mut folders = root.clusters();
+    let mut directories = root.clusters();
     if args.cluster.is_some() {
-        folders = vec![select(folders, args.cluster.as_deref(), "known")?];
+        directories = vec![select(directories, args.cluster.as_deref(), "known")?];
     }
-    let found = block_on(async { Ok(join_all(folders.into_iter().map(load_status)).await) })?;
+    let found = block_on(async { Ok(join_all(directories.into_iter().map(load_status)).await) })?;
     let json: Vec<serde_json::Value> = found.iter().map(LocalClusterStatus::to_json).collect();
     args.output.show(&json, || {
         if found.is_empty() {
@@ -440,8 +442,8 @@ pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
                 Some(state) => show_status(cluster, state),
                 None => say!(
                     "{}: stopped, data in {}",
-                    cluster.folder.title(),
-                    cluster.folder.path.display()
+                    cluster.directory.title(),
+                    cluster.directory.path.display()
                 ),
             }
         }
@@ -450,7 +452,7 @@ pub(crate) fn status(root: &DataRoot, args: &StatusArgs) -> Result<()> {
 
 /// A cluster and its current state.
 struct LocalClusterStatus {
-    folder: ClusterDir,
+    directory: ClusterDir,
     alive: bool,
     /// `None` if the cluster is not running.
     state: Option<LocalClusterState>,
@@ -458,9 +460,9 @@ struct LocalClusterStatus {
     standings: BTreeMap<String, ReplicaRoleInfo>,
 }
 
-async fn load_status(folder: ClusterDir) -> LocalClusterStatus {
-    let alive = folder.is_running();
-    let state = folder.state().filter(|_| alive);
+async fn load_status(directory: ClusterDir) -> LocalClusterStatus {
+    let alive = directory.is_running();
+    let state = directory.state().filter(|_| alive);
     let standings = match &state {
         Some(state) => {
             let elected = state
@@ -473,7 +475,7 @@ async fn load_status(folder: ClusterDir) -> LocalClusterStatus {
         None => BTreeMap::new(),
     };
     LocalClusterStatus {
-        folder,
+        directory,
         alive,
         state,
         standings,
@@ -494,19 +496,19 @@ impl LocalClusterStatus {
                 pod.extend(more);
             }
         }
-        serde_json::json!({"namespace": self.folder.namespace, "name": self.folder.name, "running": self.alive, "data": self.folder.path, "state": state})
+        serde_json::json!({"namespace": self.directory.namespace, "name": self.directory.name, "running": self.alive, "data": self.directory.path, "state": state})
     }
 }
 
 fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
     say!(
         "{}: {} ({}/{} ready), name server {}, data in {}",
-        cluster.folder.title(),
+        cluster.directory.title(),
         format!("{:?}", state.phase).to_lowercase(),
         state.ready(),
         state.pods.len(),
         state.name_servers.join(";"),
-        cluster.folder.path.display()
+        cluster.directory.path.display()
     );
     let mut table = TextTable::new([
         "POD", "ADDRESS", "ROLE", "LAG", "STATUS", "RESTARTS", "PID", "AGE", "REASON",
@@ -710,9 +712,9 @@ impl ProgressPrinter {
 }
 
 pub(crate) fn logs(root: &DataRoot, args: &LogsArgs) -> Result<()> {
-    let folder = select(root.clusters(), args.cluster.as_deref(), "known")?;
-    let mut files: Vec<PathBuf> = std::fs::read_dir(folder.logs())
-        .with_context(|| format!("cannot read {}", folder.logs().display()))?
+    let directory = select(root.clusters(), args.cluster.as_deref(), "known")?;
+    let mut files: Vec<PathBuf> = std::fs::read_dir(directory.logs())
+        .with_context(|| format!("cannot read {}", directory.logs().display()))?
         .flatten()
         .map(|e| e.path())
         .filter(|p| p.extension().is_some_and(|e| e == "log"))
@@ -734,7 +736,7 @@ pub(crate) fn logs(root: &DataRoot, args: &LogsArgs) -> Result<()> {
         if files.is_empty() {
             bail!(
                 "{} has no pod {pod}; there are {}",
-                folder.title(),
+                directory.title(),
                 all.join(", ")
             );
         }

@@ -39,9 +39,10 @@ pub(crate) struct ClusterManifest {
 impl ClusterManifest {
     /// Refuses objects of clusters that are not in the file. A local cluster that ignored them would delete their users.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
-        match self.foreign_objects.is_empty() {
-            true => Ok(()),
-            false => Err(validation_error(path, &self.foreign_objects)),
+        if self.foreign_objects.is_empty() {
+            Ok(())
+        } else {
+            Err(validation_error(path, &self.foreign_objects))
         }
     }
 
@@ -96,8 +97,11 @@ fn validation_error(path: &Path, problems: &[String]) -> anyhow::Error {
 fn non_string_metadata(metadata: &Value) -> Vec<String> {
     let fields = ["name", "namespace"].map(|field| (field.to_owned(), &metadata[field]));
     let entries = ["labels", "annotations"].into_iter().flat_map(|map| {
-        let entries = metadata[map].as_object().into_iter().flatten();
-        entries.map(move |(key, value)| (format!("{map}.{key}"), value))
+        metadata[map]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(move |(key, value)| (format!("{map}.{key}"), value))
     });
     fields
         .into_iter()
@@ -277,10 +281,11 @@ fn check_broker_config(
         }
     }
     // An IP address needs no DNS.
-    let checked = config
+    config
         .set(source(), "brokerIP1", "127.0.0.1")
-        .and_then(|_| config.validate());
-    checked.map(drop).map_err(|e| format!("{PATH}: {e}"))
+        .and_then(|_| config.validate())
+        .map(drop)
+        .map_err(|e| format!("{PATH}: {e}"))
 }
 
 fn check_name_server_config(
@@ -324,8 +329,8 @@ fn validate_against_crd(object: &Value, old: Option<&Value>) -> Result<(), Vec<S
     }
     let checked = kube_cel::Validator::new().validate(schema, object, old);
     checked.map_err(|errors| {
-        let errors = errors.iter();
         errors
+            .iter()
             .map(|e| prefixed(&e.field_path, &e.message))
             .collect()
     })
@@ -334,13 +339,15 @@ fn validate_against_crd(object: &Value, old: Option<&Value>) -> Result<(), Vec<S
 /// The schema of a kind. All of them are built once, because that takes longer than a check.
 fn schema(kind: &str) -> Option<&'static Value> {
     static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
-        let schemas = api::crds().into_iter().filter_map(|definition| {
-            let mut versions = definition.spec.versions.into_iter();
-            let version = versions.find(|v| v.name == api::VERSION)?;
-            let schema = serde_json::to_value(version.schema?.open_api_v3_schema?).ok()?;
-            Some((definition.spec.names.kind, schema))
-        });
-        schemas.collect()
+        api::crds()
+            .into_iter()
+            .filter_map(|definition| {
+                let mut versions = definition.spec.versions.into_iter();
+                let version = versions.find(|v| v.name == api::VERSION)?;
+                let schema = serde_json::to_value(version.schema?.open_api_v3_schema?).ok()?;
+                Some((definition.spec.names.kind, schema))
+            })
+            .collect()
     });
     SCHEMAS.get(kind)
 }
@@ -405,7 +412,10 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
             complain("must not be empty".to_owned());
         }
         if schema["maxLength"].as_u64().is_some_and(|m| length > m) {
-            complain(format!("may have at most {} letters", schema["maxLength"]));
+            complain(format!(
+                "may have at most {} characters",
+                schema["maxLength"]
+            ));
         }
         let pattern = schema["pattern"].as_str();
         if pattern
@@ -688,8 +698,10 @@ mod tests {
     /// A spec in which every optional field is `null`, and likewise the fields of the named objects.
     fn empty(schema: &Value, with_fields: &[&str]) -> Value {
         let required = schema["required"].as_array().cloned().unwrap_or_default();
-        let fields = schema["properties"].as_object().into_iter().flatten();
-        fields
+        schema["properties"]
+            .as_object()
+            .into_iter()
+            .flatten()
             .filter(|(name, _)| !required.contains(&name.as_str().into()))
             .map(|(name, field)| {
                 let inner = if with_fields.contains(&name.as_str()) {

@@ -13,7 +13,7 @@ const LAST_HOST: u8 = 254;
 /// Place of the first name server. Brokers begin later, so that additional name servers get places next to the first.
 pub(crate) const FIRST_NAME_SERVER: u8 = 1;
 pub(crate) const FIRST_BROKER: u8 = 11;
-/// Ports of a broker: clients, fast port, replication, probes, elections.
+/// Ports of a broker: clients, VIP channel port, replication, probes, elections.
 const BROKER_PORTS: [u16; 5] = [10_911, 10_909, 10_912, 10_913, 40_911];
 /// Ports of clusters on a single address: each cluster gets a block, and each pod ten ports of it.
 const FIRST_PORT: u16 = 20_000;

@@ -1,4 +1,4 @@
-//! Turns Kubernetes objects into pods with programs, arguments, environment, files and folders, and a hosts file that
+//! Turns Kubernetes objects into pods with programs, arguments, environment, files and directories, and a hosts file that
 //! replaces the cluster's DNS. No I/O.
 
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ pub(crate) struct LocalPod {
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) files: BTreeMap<PathBuf, String>,
-    pub(crate) folders: Vec<PathBuf>,
+    pub(crate) directories: Vec<PathBuf>,
     pub(crate) log: PathBuf,
     /// Address for clients.
     pub(crate) address: SocketAddr,
@@ -139,12 +139,12 @@ struct PlacedPod<'a> {
     program: ServerKind,
 }
 
-/// Makes the plan and gives new pods an address. `folder` is the cluster's folder.
+/// Makes the plan and gives new pods an address. `directory` is the cluster's directory.
 pub(crate) fn plan(
     objects: &ClusterObjects,
     secrets: &SecretMap,
     addresses: &mut PodAddresses,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<LocalPlan> {
     let mut placed = Vec::new();
     for set in &objects.stateful_sets {
@@ -202,7 +202,7 @@ pub(crate) fn plan(
                 objects,
                 secrets,
                 addresses,
-                folder,
+                directory,
                 &name_servers,
             )
         })
@@ -305,15 +305,15 @@ fn local_address(
 
 /// The members of a dledger group by id, from `id-host:port` separated by `;`.
 fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
-    let all = peers
+    peers
         .split(';')
         .map(str::trim)
-        .filter(|peer| !peer.is_empty());
-    all.map(|peer| {
-        let (id, target) = peer.split_once('-').context("no id")?;
-        Ok((id.to_owned(), target.to_owned()))
-    })
-    .collect()
+        .filter(|peer| !peer.is_empty())
+        .map(|peer| {
+            let (id, target) = peer.split_once('-').context("no id")?;
+            Ok((id.to_owned(), target.to_owned()))
+        })
+        .collect()
 }
 
 /// The same with local addresses.
@@ -335,13 +335,13 @@ fn make_pod(
     objects: &ClusterObjects,
     secrets: &SecretMap,
     addresses: &PodAddresses,
-    folder: &Path,
+    directory: &Path,
     name_servers: &[SocketAddr],
 ) -> Result<LocalPod> {
     let (spec, container) = (pod_spec(pod)?, container(pod)?);
-    let own = folder.join(&pod.name);
+    let own = directory.join(&pod.name);
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
-    let mounts = mounts(pod, spec, container, secrets, folder)?;
+    let mounts = mounts(pod, spec, container, secrets, directory)?;
     let expand = |text: &str| expand(text, &env);
     let args: Vec<String> = container
         .args
@@ -373,7 +373,7 @@ fn make_pod(
             }
         }
     }
-    let folders = mounts.values().cloned().collect();
+    let directories = mounts.values().cloned().collect();
     let config = match (pod.program, objects.config_of(&pod.name)) {
         (ServerKind::Broker, Some(text)) => Some(
             Properties::parse(text.as_bytes())
@@ -384,12 +384,13 @@ fn make_pod(
 
     let (http, _) = port_named(container, probe_port(container), addresses, pod.place)?;
     let (remoting, _) = port_named(container, "remoting", addresses, pod.place)?;
-    let grpc = port_named(container, "grpc", addresses, pod.place).ok();
-    let grpc = grpc.map(|(port, _)| port);
+    let grpc = port_named(container, "grpc", addresses, pod.place)
+        .ok()
+        .map(|(port, _)| port);
     env.insert("ROCKETMQ_BIND_ADDRESS".to_owned(), pod.ip.to_string());
     env.insert(
         "ROCKETMQ_HOSTS_FILE".to_owned(),
-        folder.join("hosts").display().to_string(),
+        directory.join("hosts").display().to_string(),
     );
     if pod.program == ServerKind::Broker {
         env.insert(
@@ -408,7 +409,7 @@ fn make_pod(
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
         if pod.program == ServerKind::Broker {
-            // The fast port is always two below the main port. Each pod's block of ports has room for that.
+            // The VIP channel port is always two below the main port. Each pod's block of ports has room for that.
             if let Ok((port, _)) = port_named(container, "ha", addresses, pod.place) {
                 env.insert(environment_name("haListenPort"), port.to_string());
             }
@@ -441,8 +442,8 @@ fn make_pod(
         args,
         env,
         files,
-        folders,
-        log: folder.join("logs").join(format!("{}.log", pod.name)),
+        directories,
+        log: directory.join("logs").join(format!("{}.log", pod.name)),
         address: SocketAddr::new(pod.ip, remoting),
         http: SocketAddr::new(pod.ip, http),
         grpc: grpc.map(|port| SocketAddr::new(pod.ip, port)),
@@ -482,8 +483,10 @@ fn environment(
             .as_ref()
             .and_then(|f| f.field_ref.as_ref())
             .map(|f| f.field_path.as_str());
-        let reference = variable.value_from.as_ref();
-        let reference = reference.and_then(|from| from.secret_key_ref.as_ref());
+        let reference = variable
+            .value_from
+            .as_ref()
+            .and_then(|from| from.secret_key_ref.as_ref());
         if let Some(text) = reference.and_then(|key| secrets.get(&key.name)?.get(&key.key)) {
             env.insert(variable.name.clone(), text.clone());
             continue;
@@ -528,21 +531,21 @@ fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
     out
 }
 
-/// Maps folders in the container to local folders. `folder` is that of the cluster.
+/// Maps directories in the container to local directories. `directory` is that of the cluster.
 fn mounts(
     pod: &PlacedPod<'_>,
     spec: &PodSpec,
     container: &Container,
     secrets: &SecretMap,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<BTreeMap<String, PathBuf>> {
-    let claims = pod
+    let claims: Vec<&str> = pod
         .set
         .spec
         .iter()
         .flat_map(|s| s.volume_claim_templates.iter().flatten())
-        .filter_map(|c| c.metadata.name.as_deref());
-    let claims: Vec<&str> = claims.collect();
+        .filter_map(|c| c.metadata.name.as_deref())
+        .collect();
     let mut mounts = BTreeMap::new();
     for mount in container.volume_mounts.iter().flatten() {
         let volume = spec.volumes.iter().flatten().find(|v| v.name == mount.name);
@@ -551,8 +554,8 @@ fn mounts(
         let secret = secret.filter(|name| {
             TLS_VOLUMES.contains(&mount.name.as_str()) && secrets.contains_key(*name)
         });
-        let can_be_a_folder = secret.is_some() || volume.is_some_and(maps_to_dir);
-        if !claims.contains(&mount.name.as_str()) && !can_be_a_folder {
+        let can_be_a_directory = secret.is_some() || volume.is_some_and(maps_to_dir);
+        if !claims.contains(&mount.name.as_str()) && !can_be_a_directory {
             bail!(
                 "{}: volume {} is of a kind that exists only in Kubernetes",
                 pod.name,
@@ -561,8 +564,8 @@ fn mounts(
         }
         let mut target = match secret {
             // All pods read the same files, and notice when one changes.
-            Some(name) => secrets::secret_dir(folder, name),
-            None => folder.join(&pod.name).join(&mount.name),
+            Some(name) => secrets::secret_dir(directory, name),
+            None => directory.join(&pod.name).join(&mount.name),
         };
         if let Some(sub) = &mount.sub_path {
             target.push(sub);
@@ -579,13 +582,13 @@ fn maps_to_dir(volume: &Volume) -> bool {
 /// The local path for a path in a mount; other texts are not changed.
 fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     // The longest matching mount, because a mount may be inside another one.
-    for (mount, folder) in mounts.iter().rev() {
+    for (mount, directory) in mounts.iter().rev() {
         if let Some(rest) = text.strip_prefix(mount.as_str()) {
             if rest.is_empty() {
-                return folder.display().to_string();
+                return directory.display().to_string();
             }
             if let Some(rest) = rest.strip_prefix('/') {
-                return folder.join(rest).display().to_string();
+                return directory.join(rest).display().to_string();
             }
         }
     }
@@ -679,7 +682,7 @@ mod tests {
     };
 
     #[test]
-    fn pods_get_addresses_arguments_files_and_folders() {
+    fn pods_get_addresses_arguments_files_and_directories() {
         let plan = planned(
             "{mode: multi-master, nameServer: {replicas: 2}, broker: {groups: 2}}",
             OWN,
@@ -719,7 +722,7 @@ mod tests {
         assert_eq!(broker.files.len(), 1);
         assert!(
             broker
-                .folders
+                .directories
                 .contains(&PathBuf::from("/x/demo/demo-broker-1-0/data"))
         );
     }

@@ -120,9 +120,9 @@ fn now_ms() -> i64 {
 }
 
 fn start(pod: &LocalPod) -> Result<Child> {
-    for folder in &pod.folders {
-        fs::create_dir_all(folder)
-            .with_context(|| format!("cannot create the folder {}", folder.display()))?;
+    for directory in &pod.directories {
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     for (path, text) in &pod.files {
         super::state::replace(path, text.as_bytes())
@@ -257,7 +257,7 @@ async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<
     let _ = child.kill().await;
 }
 
-/// Sends one GET request. The error is the text of the answer.
+/// Sends one GET request. The error is the text of the response.
 pub(crate) async fn probe(address: SocketAddr, path: &str) -> Result<(), String> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -267,19 +267,19 @@ pub(crate) async fn probe(address: SocketAddr, path: &str) -> Result<(), String>
                     .as_bytes(),
             )
             .await?;
-        let mut answer = Vec::new();
-        stream.take(LOG_TAIL).read_to_end(&mut answer).await?;
-        std::io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.take(LOG_TAIL).read_to_end(&mut response).await?;
+        std::io::Result::Ok(String::from_utf8_lossy(&response).into_owned())
     };
-    let answer = match timeout(PROBE_TIMEOUT, ask).await {
-        Ok(Ok(answer)) => answer,
+    let response = match timeout(PROBE_TIMEOUT, ask).await {
+        Ok(Ok(response)) => response,
         Ok(Err(e)) => return Err(e.to_string()),
         Err(_) => return Err(format!("{path} does not answer")),
     };
-    if answer.starts_with("HTTP/1.1 200") {
+    if response.starts_with("HTTP/1.1 200") {
         return Ok(());
     }
-    Err(answer
+    Err(response
         .split_once("\r\n\r\n")
         .map_or("", |(_, body)| body)
         .trim()

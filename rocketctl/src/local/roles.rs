@@ -38,8 +38,8 @@ pub(crate) async fn broker_roles(
         .flat_map(|data| data.broker_addrs.values())
         .collect();
     let ends = join_all(addresses.into_iter().map(async |address| {
-        let figures = admin.broker_runtime_info(address).await.ok()?;
-        let end: u64 = figures.get("commitLogMaxOffset")?.parse().ok()?;
+        let stats = admin.broker_runtime_info(address).await.ok()?;
+        let end: u64 = stats.get("commitLogMaxOffset")?.parse().ok()?;
         Some((address.clone(), end))
     }));
     let said = join_all(members.iter().map(async |address| {

@@ -111,14 +111,15 @@ async fn query_masters(
             continue;
         };
         let leaves = group >= wanted.broker.groups;
-        let unread = match leaves {
-            true => admin.unread_messages(&address).await.ok(),
-            false => None,
+        let unread = if leaves {
+            admin.unread_messages(&address).await.ok()
+        } else {
+            None
         };
         let told = MasterReport {
             permission: config.values.get(PERMISSION).cloned(),
             inventory: inventory(admin, &address).await.map(Arc::new),
-            unread: unread.and_then(|answer| BrokerBacklog::read(&answer)),
+            unread: unread.and_then(|response| BrokerBacklog::read(&response)),
         };
         all.insert(address, told);
     }

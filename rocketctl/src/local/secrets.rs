@@ -1,4 +1,4 @@
-//! The Secrets of a local cluster: a folder for each, with a file for each key, as in a pod that mounts it. Nobody else on
+//! The Secrets of a local cluster: a directory for each, with a file for each key, as in a pod that mounts it. Nobody else on
 //! this computer can read them.
 //!
 //! They have the same names and the same content as those that the operator makes, and they stay until the cluster's data is
@@ -21,7 +21,7 @@ use serde_json::Value;
 /// Secrets by name. It has no `Debug`, so that it gets into no log.
 pub(crate) type SecretMap = BTreeMap<String, SecretData>;
 
-/// The folder of a Secret. `cluster` is the folder of the cluster.
+/// The directory of a Secret. `cluster` is the directory of the cluster.
 pub(super) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
     cluster.join("secrets").join(secret)
 }
@@ -32,11 +32,14 @@ pub(super) fn parse_secret(object: Value) -> Result<(String, SecretData), String
     let expected = "expected text in stringData, and base64 in data; write numbers in quotes";
     let secret: Secret = serde_json::from_value(object).map_err(|_| expected.to_owned())?;
     let name = secret.metadata.name.unwrap_or_default();
-    let encoded = secret.data.into_iter().flatten();
-    let encoded = encoded.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()));
+    let encoded = secret
+        .data
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()));
     let plain = secret.string_data.into_iter().flatten();
     let data: SecretData = encoded.chain(plain).collect();
-    // They become names of a folder and of its files.
+    // They become names of a directory and of its files.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let is_odd =
         |name: &&String| name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain);
@@ -61,9 +64,9 @@ impl SecretStore<'_> {
         if let Some(given) = self.given.get(name) {
             return Ok(Some(given.clone()));
         }
-        let folder = secret_dir(self.cluster, name);
+        let directory = secret_dir(self.cluster, name);
         let mut data = SecretData::new();
-        for entry in std::fs::read_dir(&folder).into_iter().flatten() {
+        for entry in std::fs::read_dir(&directory).into_iter().flatten() {
             let path = entry?.path();
             let key = path.file_name().unwrap_or_default().to_string_lossy();
             // What a stopped write left behind is no key.
@@ -77,14 +80,14 @@ impl SecretStore<'_> {
     }
 
     fn write(&self, name: &str, data: &SecretData) -> Result<()> {
-        let folder = secret_dir(self.cluster, name);
+        let directory = secret_dir(self.cluster, name);
         let made = std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&folder);
-        made.with_context(|| format!("cannot create the folder {}", folder.display()))?;
+            .create(&directory);
+        made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
         for (key, text) in data {
-            let path = folder.join(key);
+            let path = directory.join(key);
             if std::fs::read_to_string(&path).is_ok_and(|there| there == *text) {
                 continue;
             }
@@ -206,7 +209,7 @@ fn unusable(name: &str, why: &str) -> anyhow::Error {
 /// those of the cluster's file, `users` the names of its users by Secret, and `now` is in seconds since 1970. Without `stores`,
 /// no file changes; the same Secrets are refused.
 pub(super) fn prepare(
-    folder: &Path,
+    directory: &Path,
     cluster: &ValidatedCluster,
     given: &SecretMap,
     users: &BTreeMap<String, String>,
@@ -214,7 +217,7 @@ pub(super) fn prepare(
     stores: bool,
 ) -> Result<SecretMap> {
     let store = SecretStore {
-        cluster: folder,
+        cluster: directory,
         given,
         all: given.clone(),
         stores,
@@ -228,8 +231,10 @@ pub(super) fn user_secret_names(
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
     let signs = cluster.security.signs;
-    let own = [Some(signs.with), signs.knows].into_iter().flatten();
-    own.map(|number| names::internal_secret(&cluster.name, number))
+    [Some(signs.with), signs.knows]
+        .into_iter()
+        .flatten()
+        .map(|number| names::internal_secret(&cluster.name, number))
         .chain([names::admin_secret(&cluster.name)])
         .chain(users.keys().cloned())
         .collect()
@@ -258,13 +263,13 @@ pub(super) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMa
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterAccess {
-    /// The folder with the user of brokers and tools.
+    /// The directory with the user of brokers and tools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     user: Option<PathBuf>,
-    /// The folder with name and password of the first user, for people.
+    /// The directory with name and password of the first user, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     admin: Option<PathBuf>,
-    /// The folder with the certificates, as for `--tls-folder`.
+    /// The directory with the certificates, as for `--tls-dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tls: Option<PathBuf>,
     /// The directory with a second authority, while the servers move from one to the other.
@@ -276,8 +281,8 @@ pub(crate) struct ClusterAccess {
 }
 
 impl ClusterAccess {
-    pub(super) fn new(cluster_folder: &Path, name: &str, now: &SecuritySettings) -> Self {
-        let of = |secret: String| secret_dir(cluster_folder, &secret);
+    pub(super) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
+        let of = |secret: String| secret_dir(cluster_directory, &secret);
         let user = now
             .authentication
             .map(|_| of(names::internal_secret(name, now.signs.with)));
@@ -300,9 +305,9 @@ impl ClusterAccess {
 
     /// Name of the first user, and the file with the password.
     pub(crate) fn initial_user(&self) -> Option<(String, PathBuf)> {
-        let folder = self.admin.as_ref()?;
-        let name = std::fs::read_to_string(folder.join(security::USERNAME)).ok()?;
-        Some((name, folder.join(security::PASSWORD)))
+        let directory = self.admin.as_ref()?;
+        let name = std::fs::read_to_string(directory.join(security::USERNAME)).ok()?;
+        Some((name, directory.join(security::PASSWORD)))
     }
 
     /// The file with the certificate that signs those of the servers.
@@ -312,31 +317,31 @@ impl ClusterAccess {
 
     /// Adds what `config` does not have.
     pub(crate) fn complete(&self, config: &mut ClientConfig) -> Result<()> {
-        let read = |folder: &Path, key: &str| {
-            let path = folder.join(key);
+        let read = |directory: &Path, key: &str| {
+            let path = directory.join(key);
             std::fs::read_to_string(&path)
                 .with_context(|| format!("cannot read {}", path.display()))
         };
-        if let (None, Some(folder)) = (&config.credentials, &self.user) {
+        if let (None, Some(directory)) = (&config.credentials, &self.user) {
             config.credentials = Some(
                 Credentials {
-                    access_key: read(folder, security::USERNAME)?,
-                    secret_key: read(folder, security::PASSWORD)?,
+                    access_key: read(directory, security::USERNAME)?,
+                    secret_key: read(directory, security::PASSWORD)?,
                     security_token: None,
                 }
                 .into(),
             );
         }
-        if let (None, Some(folder)) = (&config.tls, &self.tls) {
+        if let (None, Some(directory)) = (&config.tls, &self.tls) {
             let trust = self.checks.then(|| {
-                std::iter::once(folder)
+                std::iter::once(directory)
                     .chain(&self.extra_ca)
                     .map(|directory| Ok(read(directory, security::CA_CERTIFICATE)? + "\n"))
                     .collect::<Result<String>>()
             });
             config.tls = Some(TlsContext::from_pem(&PemBundle {
-                certificate: read(folder, security::CERTIFICATE)?,
-                key: read(folder, security::PRIVATE_KEY)?,
+                certificate: read(directory, security::CERTIFICATE)?,
+                key: read(directory, security::PRIVATE_KEY)?,
                 trust: trust.transpose()?,
             })?);
         }
@@ -373,14 +378,14 @@ mod tests {
 
     #[test]
     fn certificates_are_renewed_in_time_and_keep_their_authority() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let manifest = "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {name: demo}\nspec: {mode: single-master, security: {tls: {}}}\n";
         let cluster = super::super::manifest::parse(manifest, None)
             .unwrap()
             .cluster;
         let at = |now| {
             prepare(
-                folder.path(),
+                directory.path(),
                 &cluster,
                 &SecretMap::new(),
                 &BTreeMap::new(),
@@ -399,7 +404,7 @@ mod tests {
 
     #[test]
     fn a_check_refuses_a_missing_certificate_and_writes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let check = |tls: &str| {
             let manifest = format!(
                 "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
@@ -408,11 +413,11 @@ mod tests {
                 .unwrap()
                 .cluster;
             let (given, users) = (SecretMap::new(), BTreeMap::new());
-            super::prepare(folder.path(), &cluster, &given, &users, 0, false).map(drop)
+            super::prepare(directory.path(), &cluster, &given, &users, 0, false).map(drop)
         };
         check("{}").unwrap();
         let refused = check("{secretName: my-cert}").unwrap_err().to_string();
         assert!(refused.contains("my-cert: it must be in the same file"));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 }

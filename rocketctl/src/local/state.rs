@@ -1,8 +1,8 @@
 //! The files of a local cluster, through which its supervisor informs the other commands.
 //!
-//! The folder `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster), `addresses.json`, `state.json` (the
+//! The directory `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster), `addresses.json`, `state.json` (the
 //! running pods), `removal` (while a broker group is being removed), `lock` (held by the supervisor while it runs, so that a dead one is recognised), `hosts`, `logs/`,
-//! and a folder for each pod with its configuration and data.
+//! and a directory for each pod with its configuration and data.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -28,7 +28,7 @@ const REMOVAL: &str = "removal";
 pub(crate) struct DataRoot(PathBuf);
 
 impl DataRoot {
-    /// `--data-dir`, or else the data folder of XDG.
+    /// `--data-dir`, or else the data directory of XDG.
     pub(crate) fn new(given: Option<PathBuf>) -> Result<Self> {
         if let Some(path) = given {
             return Ok(Self(std::path::absolute(path)?));
@@ -40,7 +40,7 @@ impl DataRoot {
             return Ok(Self(data.join("rocketcluster")));
         }
         let home = std::env::var_os("HOME").context(
-            "neither XDG_DATA_HOME nor HOME is set; set the data folder with --data-dir",
+            "neither XDG_DATA_HOME nor HOME is set; set the data directory with --data-dir",
         )?;
         Ok(Self(PathBuf::from(home).join(".local/share/rocketcluster")))
     }
@@ -60,8 +60,10 @@ impl DataRoot {
     /// All clusters that were started and not deleted.
     pub(crate) fn clusters(&self) -> Vec<ClusterDir> {
         let names = |path: &Path| -> BTreeSet<String> {
-            let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-            entries
+            std::fs::read_dir(path)
+                .into_iter()
+                .flatten()
+                .flatten()
                 .filter(|e| e.path().is_dir())
                 .filter_map(|e| e.file_name().into_string().ok())
                 .collect()
@@ -69,9 +71,9 @@ impl DataRoot {
         let mut found = Vec::new();
         for namespace in names(&self.0) {
             for name in names(&self.0.join(&namespace)) {
-                let folder = self.cluster(&namespace, &name);
-                if folder.manifest().exists() {
-                    found.push(folder);
+                let directory = self.cluster(&namespace, &name);
+                if directory.manifest().exists() {
+                    found.push(directory);
                 }
             }
         }
@@ -190,8 +192,8 @@ impl ClusterDir {
 
 /// Nobody else on this computer can read the new file, which may have a password.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder)?;
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory)?;
     }
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
@@ -293,13 +295,17 @@ impl LocalClusterState {
 /// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster with users or TLS.
 pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<ClusterAccess> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
-    let running = root.clusters().into_iter();
-    let states = running.filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()));
-    states
+    root.clusters()
+        .into_iter()
+        .filter_map(|cluster| cluster.state().filter(|_| cluster.is_running()))
         .filter(|state| !state.access.is_open())
         .find(|state| {
-            let of_pods = state.pods.iter().map(|pod| &pod.address);
-            of_pods.chain(&state.name_servers).any(is_asked)
+            state
+                .pods
+                .iter()
+                .map(|pod| &pod.address)
+                .chain(&state.name_servers)
+                .any(is_asked)
         })
         .map(|state| state.access)
 }
@@ -309,7 +315,7 @@ pub(crate) fn running(
     root: &DataRoot,
     wanted: Option<&str>,
 ) -> Result<(ClusterDir, LocalClusterState)> {
-    let folder = select(
+    let directory = select(
         root.clusters()
             .into_iter()
             .filter(ClusterDir::is_running)
@@ -317,10 +323,10 @@ pub(crate) fn running(
         wanted,
         "running",
     )?;
-    let state = folder
+    let state = directory
         .state()
-        .with_context(|| format!("{} is just starting; try again", folder.title()))?;
-    Ok((folder, state))
+        .with_context(|| format!("{} is just starting; try again", directory.title()))?;
+    Ok((directory, state))
 }
 
 pub(crate) fn select(
@@ -356,15 +362,15 @@ mod tests {
     #[test]
     fn the_lock_tells_who_lives() {
         let root = DataRoot(tempfile::tempdir().unwrap().keep());
-        let folder = root.cluster("default", "demo");
-        assert!(!folder.is_running());
-        folder.replace("cluster.yaml", b"x").unwrap();
-        let lock = folder.lock().unwrap();
+        let directory = root.cluster("default", "demo");
+        assert!(!directory.is_running());
+        directory.replace("cluster.yaml", b"x").unwrap();
+        let lock = directory.lock().unwrap();
         assert!(lock.is_some());
-        assert!(folder.is_running());
-        assert_eq!(root.clusters(), vec![folder.clone()]);
+        assert!(directory.is_running());
+        assert_eq!(root.clusters(), vec![directory.clone()]);
         drop(lock);
-        assert!(!folder.is_running());
+        assert!(!directory.is_running());
         std::fs::remove_dir_all(root.path()).unwrap();
     }
 

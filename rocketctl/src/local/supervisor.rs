@@ -29,7 +29,7 @@ use super::state::{
 
 /// The state of all pods. Tasks can wait for a change, and every change is also written to `state.json`.
 pub(crate) struct StatusStore {
-    folder: ClusterDir,
+    directory: ClusterDir,
     state: Mutex<LocalClusterState>,
     version: watch::Sender<u64>,
 }
@@ -42,7 +42,7 @@ impl StatusStore {
         if *state == before {
             return;
         }
-        if let Err(e) = self.folder.write_state(&state) {
+        if let Err(e) = self.directory.write_state(&state) {
             tracing::warn!("{e:#}");
         }
         drop(state);
@@ -82,7 +82,7 @@ struct PodHandle {
 }
 
 pub(crate) struct Supervisor {
-    folder: ClusterDir,
+    directory: ClusterDir,
     status_store: Arc<StatusStore>,
     pods: BTreeMap<String, PodHandle>,
     /// The last applied resource, for the rules about changes.
@@ -102,11 +102,11 @@ pub(crate) struct RolloutStep {
 /// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
 /// before it restart servers, so they must not begin.
 pub(super) fn check(
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     manifest: &ClusterManifest,
     addresses: &PodAddresses,
 ) -> Result<()> {
-    let (path, cluster) = (&folder.path, &manifest.cluster);
+    let (path, cluster) = (&directory.path, &manifest.cluster);
     let now = jiff::Timestamp::now().as_second();
     let users = manifest.topics.users();
     let secrets = secrets::prepare(path, cluster, &manifest.secrets, &users, now, false)?;
@@ -115,23 +115,23 @@ pub(super) fn check(
 
 /// The next step of a running cluster with these pods.
 fn step(
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     manifest: &ClusterManifest,
     pods: &[Arc<LocalPod>],
     addresses: &mut PodAddresses,
 ) -> Result<RolloutStep> {
-    check(folder, manifest, addresses)?;
+    check(directory, manifest, addresses)?;
     let observed = ObservedCluster {
         pods: pods.iter().map(|pod| pod.observed()).collect(),
         ..ObservedCluster::default()
     };
     let mut cluster = manifest.cluster.clone();
     cluster.security = security::effective_settings(&cluster, &observed);
-    let (path, users) = (&folder.path, manifest.topics.users());
+    let (path, users) = (&directory.path, manifest.topics.users());
     let now = jiff::Timestamp::now().as_second();
     let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
     let plan = plan::plan(&build(&cluster), &secrets, addresses, path)?;
-    folder.write_addresses(addresses)?;
+    directory.write_addresses(addresses)?;
     Ok(RolloutStep {
         plan,
         secrets,
@@ -143,19 +143,19 @@ fn step(
 /// Does everything that can fail because of a user's mistake, before any process starts.
 pub(crate) fn prepare(
     root: &DataRoot,
-    folder: &ClusterDir,
+    directory: &ClusterDir,
     manifest: &ClusterManifest,
     single_address: bool,
 ) -> Result<RolloutStep> {
-    let mut addresses = match folder.addresses()? {
+    let mut addresses = match directory.addresses()? {
         Some(addresses) => addresses,
         None => {
             let many = !single_address && network::has_loopback_range();
             let seed = format!(
                 "{}/{}/{}",
                 root.path().display(),
-                folder.namespace,
-                folder.name
+                directory.namespace,
+                directory.name
             );
             PodAddresses::new(network::choose(
                 &seed,
@@ -165,33 +165,33 @@ pub(crate) fn prepare(
             )?)
         }
     };
-    std::fs::create_dir_all(folder.logs())
-        .with_context(|| format!("cannot create the folder {}", folder.logs().display()))?;
-    step(folder, manifest, &[], &mut addresses)
+    std::fs::create_dir_all(directory.logs())
+        .with_context(|| format!("cannot create the directory {}", directory.logs().display()))?;
+    step(directory, manifest, &[], &mut addresses)
 }
 
 impl Supervisor {
-    pub(crate) fn new(folder: ClusterDir, lock: SupervisorLock) -> Result<Self> {
+    pub(crate) fn new(directory: ClusterDir, lock: SupervisorLock) -> Result<Self> {
         let state = LocalClusterState {
-            namespace: folder.namespace.clone(),
-            name: folder.name.clone(),
+            namespace: directory.namespace.clone(),
+            name: directory.name.clone(),
             supervisor: std::process::id(),
             phase: ClusterPhase::Starting,
             revision: 0,
             problem: String::new(),
             name_servers: Vec::new(),
             access: ClusterAccess::default(),
-            data: folder.path.clone(),
+            data: directory.path.clone(),
             pods: Vec::new(),
         };
-        folder.write_state(&state)?;
+        directory.write_state(&state)?;
         let board = Arc::new(StatusStore {
-            folder: folder.clone(),
+            directory: directory.clone(),
             state: Mutex::new(state),
             version: watch::Sender::new(0),
         });
         Ok(Self {
-            folder,
+            directory,
             status_store: board,
             pods: BTreeMap::new(),
             applied: None,
@@ -239,7 +239,7 @@ impl Supervisor {
     /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and nothing changes.
     fn reload_manifest(&self) -> Option<(ClusterManifest, RolloutStep)> {
         let read = || -> Result<(ClusterManifest, RolloutStep)> {
-            let path = self.folder.manifest();
+            let path = self.directory.manifest();
             let manifest = manifest::check(&path, &manifest::read(&path)?, self.applied.as_ref())?;
             let step = self.next_step(&manifest)?;
             Ok((manifest, step))
@@ -248,10 +248,10 @@ impl Supervisor {
     }
 
     fn next_step(&self, manifest: &ClusterManifest) -> Result<RolloutStep> {
-        let addresses = self.folder.addresses()?;
+        let addresses = self.directory.addresses()?;
         let mut addresses = addresses.context("addresses.json is missing")?;
         let pods: Vec<_> = self.pods.values().map(|kept| kept.pod.clone()).collect();
-        step(&self.folder, manifest, &pods, &mut addresses)
+        step(&self.directory, manifest, &pods, &mut addresses)
     }
 
     fn report_failure(&self, error: &anyhow::Error) {
@@ -291,20 +291,25 @@ impl Supervisor {
             Some(_) => {
                 let in_use =
                     secrets::user_secret_names(&manifest.cluster, &manifest.topics.users());
-                let gone = secrets::removed_users(&self.folder.path, &in_use);
+                let gone = secrets::removed_users(&self.directory.path, &in_use);
                 (&step.secrets, gone)
             }
             None => (&no_secrets, BTreeMap::new()),
         };
-        let name_servers = step.plan.name_servers.iter().map(ToString::to_string);
-        let name_servers = name_servers.collect::<Vec<_>>().join(";");
+        let name_servers = step
+            .plan
+            .name_servers
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(";");
         let admin = names::admin_secret(&manifest.cluster.name);
         let users = gone.values().cloned().collect();
         let topics = &manifest.topics;
         topics.apply(&name_servers, secrets, &admin, &users).await?;
         // A user that is created again gets another password.
         for secret in gone.keys() {
-            let path = secrets::secret_dir(&self.folder.path, secret);
+            let path = secrets::secret_dir(&self.directory.path, secret);
             std::fs::remove_dir_all(&path)
                 .with_context(|| format!("cannot delete {}", path.display()))?;
         }
@@ -327,7 +332,7 @@ impl Supervisor {
             s.access = step.access.clone();
             revision = s.revision;
         });
-        if let Err(e) = self.folder.replace("hosts", plan.hosts.as_bytes()) {
+        if let Err(e) = self.directory.replace("hosts", plan.hosts.as_bytes()) {
             self.status_store.change(|s| s.problem = format!("{e:#}"));
         }
         // A newer manifest interrupted the last one before this pod was stopped.
@@ -635,7 +640,7 @@ mod tests {
             args: Vec::new(),
             env: BTreeMap::new(),
             files: BTreeMap::new(),
-            folders: Vec::new(),
+            directories: Vec::new(),
             log: "log".into(),
             address,
             http: address,

@@ -35,8 +35,8 @@ impl ManifestMetadata {
 
     /// The names of the users, by Secret.
     pub(super) fn users(&self) -> BTreeMap<String, String> {
-        let users = self.users.iter();
-        users
+        self.users
+            .iter()
             .filter_map(|user| Some((user.secret.clone()?, user.name.clone())))
             .collect()
     }
@@ -53,11 +53,13 @@ impl ManifestMetadata {
         let mut users = self.users.clone();
         // Without access control there are no passwords, and brokers have no users.
         users.retain_mut(|user| {
-            let secret = user.secret.as_ref().and_then(|name| secrets.get(name));
-            secret.is_some_and(|data| {
-                user.set_password(&data[PASSWORD]);
-                true
-            })
+            user.secret
+                .as_ref()
+                .and_then(|name| secrets.get(name))
+                .is_some_and(|data| {
+                    user.set_password(&data[PASSWORD]);
+                    true
+                })
         });
         if let Some(data) = secrets.get(admin_secret) {
             users.push(topics::initial_user(
@@ -86,8 +88,12 @@ impl ManifestMetadata {
             };
             let admin = admin(name_servers);
             let masters = masters_of(&admin, None).await?;
-            let names = declarations.iter().map(|d| &d.name).chain(&gone);
-            let names: BTreeSet<&str> = names.map(String::as_str).collect();
+            let names: BTreeSet<&str> = declarations
+                .iter()
+                .map(|d| &d.name)
+                .chain(&gone)
+                .map(String::as_str)
+                .collect();
             let mut brokers = Vec::new();
             for (name, address) in &masters {
                 let wanted = |name: &str| names.contains(name);
@@ -120,10 +126,9 @@ impl ManifestMetadata {
 
 /// Objects that name another cluster than the one of the file, each as a problem.
 pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
-    let strange = objects
+    objects
         .iter()
-        .filter(|object| object["spec"]["cluster"] != cluster);
-    strange
+        .filter(|object| object["spec"]["cluster"] != cluster)
         .map(|object| {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             format!(

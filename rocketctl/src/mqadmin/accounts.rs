@@ -125,8 +125,9 @@ async fn for_each_broker(
 
 async fn update(call: CommandContext) -> Result<()> {
     let list = |name: &str| {
-        let list = call.get(name).map(|text| text.split(',').map(str::trim));
-        list.map(Iterator::collect::<Vec<_>>)
+        call.get(name)
+            .map(|text| text.split(',').map(str::trim))
+            .map(Iterator::collect::<Vec<_>>)
     };
     let account = json!({
         "accessKey": call.require("accessKey"),
@@ -169,9 +170,9 @@ async fn versions(call: CommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&VERSIONS);
     for address in brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_ACL_INFO);
-        let answer = call.admin.call(&address, request).await?;
-        let text = |name: &str| json!(answer.ext(name).unwrap_or_default());
-        let all = answer.ext("allAclFileVersion").unwrap_or("{}");
+        let response = call.admin.call(&address, request).await?;
+        let text = |name: &str| json!(response.ext(name).unwrap_or_default());
+        let all = response.ext("allAclFileVersion").unwrap_or("{}");
         let all: BTreeMap<String, DataVersion> = wire::from_slice(all.as_bytes())?;
         for (file, version) in all {
             listing.row([

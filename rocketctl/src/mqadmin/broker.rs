@@ -177,14 +177,14 @@ async fn status(call: CommandContext) -> Result<()> {
     } else {
         for (master, slaves) in groups(&call, call.require("clusterName")).await? {
             for address in master.into_iter().chain(slaves) {
-                let figures = call.admin.broker_runtime_info(&address).await?;
-                all.insert(address, figures);
+                let stats = call.admin.broker_runtime_info(&address).await?;
+                all.insert(address, stats);
             }
         }
     }
     call.output.show(&all, || {
-        for (address, figures) in &all {
-            for (key, value) in figures {
+        for (address, stats) in &all {
+            for (key, value) in stats {
                 match call.get("brokerAddr") {
                     Some(_) => say!("{key:<32}: {value}"),
                     None => say!("{address:<24} {key:<32}: {value}"),
@@ -266,8 +266,8 @@ async fn cold_reads(call: CommandContext) -> Result<()> {
     let mut found = Vec::new();
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
-        let answer = call.admin.call(&address, request).await?;
-        let mut info: Value = serde_json::from_slice(&answer.body)?;
+        let response = call.admin.call(&address, request).await?;
+        let mut info: Value = serde_json::from_slice(&response.body)?;
         let groups = info["runtimeTable"].as_object_mut();
         for group in groups.into_iter().flat_map(|groups| groups.values_mut()) {
             for (ms, text) in [
@@ -327,11 +327,11 @@ async fn set_read_ahead(call: CommandContext) -> Result<()> {
     for (title, address) in titled_brokers(&call).await? {
         let request = RemotingCommand::request(request_code::SET_COMMITLOG_READ_MODE)
             .with_ext("READ_AHEAD_MODE", mode);
-        let answer = call.admin.call(&address, request).await?;
+        let response = call.admin.call(&address, request).await?;
         say!(" ============{title}============");
         say!(
             "commitLog set readAhead mode rstStr{}",
-            answer.remark.unwrap_or_default()
+            response.remark.unwrap_or_default()
         );
     }
     Ok(())

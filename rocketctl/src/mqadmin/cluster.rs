@@ -74,7 +74,7 @@ const TOTALS: TableLayout = TableLayout {
     ],
 };
 
-/// The answer of a broker to request 28.
+/// The response of a broker to request 28.
 struct BrokerRuntimeStats(BTreeMap<String, String>);
 
 impl BrokerRuntimeStats {
@@ -84,8 +84,11 @@ impl BrokerRuntimeStats {
 
     /// The first number of a value. Rates have three: for 10 seconds, one minute and ten minutes.
     fn number(&self, key: &str) -> f64 {
-        let first = self.0.get(key).and_then(|v| v.split_whitespace().next());
-        first.and_then(|number| number.parse().ok()).unwrap_or(0.0)
+        self.0
+            .get(key)
+            .and_then(|v| v.split_whitespace().next())
+            .and_then(|number| number.parse().ok())
+            .unwrap_or(0.0)
     }
 
     fn between(&self, since: &str, until: &str) -> i64 {
@@ -167,13 +170,13 @@ async fn list(call: CommandContext) -> Result<()> {
         let asked = members
             .iter()
             .map(|(.., address)| call.admin.broker_runtime_info(address));
-        let answers = join_all(asked).await;
-        let nobody_answered = !answers.is_empty() && answers.iter().all(Result::is_err);
+        let responses = join_all(asked).await;
+        let nobody_answered = !responses.is_empty() && responses.iter().all(Result::is_err);
         let more = call.has("moreStats");
         let mut listing = MqadminTable::new(if more { &TOTALS } else { &LOAD });
         let now = java::parse_time("now")?;
-        for ((cluster, name, id, address), answer) in members.into_iter().zip(answers) {
-            let figures = BrokerRuntimeStats(answer.unwrap_or_else(|error| {
+        for ((cluster, name, id, address), response) in members.into_iter().zip(responses) {
+            let stats = BrokerRuntimeStats(response.unwrap_or_else(|error| {
                 eprintln!("mqadmin: {error}");
                 BTreeMap::new()
             }));
@@ -183,10 +186,10 @@ async fn list(call: CommandContext) -> Result<()> {
                 listing.row([
                     json!(cluster),
                     json!(name),
-                    json!(figures.between(&yesterday.0, &today.0)),
-                    json!(figures.between(&yesterday.1, &today.1)),
-                    json!(figures.between(&today.0, &until.0)),
-                    json!(figures.between(&today.1, &until.1)),
+                    json!(stats.between(&yesterday.0, &today.0)),
+                    json!(stats.between(&yesterday.1, &today.1)),
+                    json!(stats.between(&today.0, &until.0)),
+                    json!(stats.between(&today.1, &until.1)),
                 ]);
                 continue;
             }
@@ -195,20 +198,21 @@ async fn list(call: CommandContext) -> Result<()> {
                 json!(name),
                 json!(id),
                 json!(address),
-                json!(figures.text("brokerVersionDesc", "")),
-                json!(figures.load("putTps", &["send"])),
-                json!(figures.load("getTransferredTps", &["pull", "ack"])),
-                json!(figures.timer()),
-                json!(figures.text("pageCacheLockTimeMills", "")),
-                json!(format!("{:.2}", figures.hours(now))),
-                json!(format!("{:.4}", figures.number("commitLogDiskRatio"))),
-                json!(figures.text("brokerActive", "false") == "true"),
+                json!(stats.text("brokerVersionDesc", "")),
+                json!(stats.load("putTps", &["send"])),
+                json!(stats.load("getTransferredTps", &["pull", "ack"])),
+                json!(stats.timer()),
+                json!(stats.text("pageCacheLockTimeMills", "")),
+                json!(format!("{:.2}", stats.hours(now))),
+                json!(format!("{:.4}", stats.number("commitLogDiskRatio"))),
+                json!(stats.text("brokerActive", "false") == "true"),
             ]);
         }
         call.show(&listing)?;
-        match nobody_answered {
-            true => bail!("no broker has told its load"),
-            false => Ok(()),
+        if nobody_answered {
+            bail!("no broker has told its load")
+        } else {
+            Ok(())
         }
     })
     .await

@@ -573,11 +573,10 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
             let retries = route(&call.admin, &format!("%RETRY%{group}")).await;
             let retries =
                 retries.with_context(|| format!("no broker knows the consumer group {group}"))?;
-            let names = retries
+            retries
                 .broker_datas
                 .iter()
-                .map(|broker| &broker.broker_name);
-            names
+                .map(|broker| &broker.broker_name)
                 .filter_map(|name| select_broker_addr(&retries, name))
                 .collect()
         }
@@ -818,8 +817,9 @@ async fn status(call: CommandContext) -> Result<()> {
         return Ok(());
     };
     let wanted = |info: &ConsumerRunningInfo| -> BTreeMap<String, String> {
-        let each = info.subscription_set.iter();
-        each.map(|s| (s.topic.clone(), s.sub_string.clone()))
+        info.subscription_set
+            .iter()
+            .map(|s| (s.topic.clone(), s.sub_string.clone()))
             .collect()
     };
     if infos.values().any(|info| wanted(info) != wanted(first)) {

@@ -15,7 +15,7 @@ use crate::admin::masters_of;
 const EXPORT_DIR: super::OptionSpec = value(
     'f',
     "filePath",
-    "Folder of the file (default: /tmp/rocketmq/export)",
+    "Directory of the file (default: /tmp/rocketmq/export)",
 );
 const CLUSTER: super::OptionSpec = required('c', "clusterName", "Cluster");
 
@@ -57,9 +57,9 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
 ];
 
 fn write(call: &CommandContext, name: &str, value: &Value) -> Result<()> {
-    let folder = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
-    let path = format!("{folder}/{name}.json");
-    std::fs::create_dir_all(folder)
+    let directory = call.get("filePath").unwrap_or("/tmp/rocketmq/export");
+    let path = format!("{directory}/{name}.json");
+    std::fs::create_dir_all(directory)
         .and_then(|()| std::fs::write(&path, format!("{value:#}\n")))
         .with_context(|| format!("cannot write {path}"))?;
     say!("export {path} success");
@@ -198,12 +198,13 @@ async fn metrics(call: CommandContext) -> Result<()> {
     let mut tps: BTreeMap<&str, f64> = BTreeMap::new();
     let mut days: BTreeMap<&str, i64> = BTreeMap::new();
     for (name, address) in masters_of(&call.admin, call.get("clusterName")).await? {
-        let figures = call.admin.broker_runtime_info(&address).await?;
+        let stats = call.admin.broker_runtime_info(&address).await?;
         let number = |key: &str| -> f64 {
-            let first = figures
+            stats
                 .get(key)
-                .and_then(|value| value.split_whitespace().next());
-            first.and_then(|number| number.parse().ok()).unwrap_or(0.0)
+                .and_then(|value| value.split_whitespace().next())
+                .and_then(|number| number.parse().ok())
+                .unwrap_or(0.0)
         };
         let yesterday = |kind: &str| {
             (number(&format!("msg{kind}TotalTodayMorning"))
@@ -259,7 +260,7 @@ async fn metrics(call: CommandContext) -> Result<()> {
                 format!("{language}%{}", version_name(member.version))
             }));
         }
-        let shown = |key: &str| figures.get(key).cloned();
+        let shown = |key: &str| stats.get(key).cloned();
         let value = json!({
             "runtimeEnv": {"totalMemKBytes": shown("totalMemKBytes")},
             "runtimeQuota": {

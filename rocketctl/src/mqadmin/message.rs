@@ -616,9 +616,10 @@ async fn trace(call: CommandContext) -> Result<()> {
                 json!(format!("{}ms", report.cost_ms)),
                 json!(if report.success { "success" } else { "failed" }),
             ];
-            match report.produced {
-                true => produced.push(row),
-                false => consumed.entry(report.group).or_default().push(row),
+            if report.produced {
+                produced.push(row)
+            } else {
+                consumed.entry(report.group).or_default().push(row)
             }
         }
     }
@@ -877,11 +878,13 @@ async fn consume(call: CommandContext) -> Result<()> {
         bail!("--offset is one of a single queue: give --queueId, too");
     }
     let route = route(&call.admin, topic).await?;
-    let chosen = queues(&route, topic).into_iter().filter(|(queue, _)| {
-        name.is_none_or(|name| name == queue.broker_name)
-            && queue_id.is_none_or(|id| id == queue.queue_id)
-    });
-    let chosen: Vec<_> = chosen.collect();
+    let chosen: Vec<_> = queues(&route, topic)
+        .into_iter()
+        .filter(|(queue, _)| {
+            name.is_none_or(|name| name == queue.broker_name)
+                && queue_id.is_none_or(|id| id == queue.queue_id)
+        })
+        .collect();
     if chosen.is_empty() {
         bail!("{topic} has no such queue");
     }

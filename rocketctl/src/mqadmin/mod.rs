@@ -268,7 +268,7 @@ fn parser() -> clap::Command {
     let mut parser = GlobalArgs::augment_args(clap::Command::new("mqadmin"))
         .mut_arg("namesrv", |arg| arg.visible_alias("namesrvAddr"))
         .version(env!("CARGO_PKG_VERSION"))
-        .about("The commands of the original's mqadmin, for any cluster")
+        .about("The commands of upstream's mqadmin, for any cluster")
         .max_term_width(120)
         .subcommand_required(true)
         .arg_required_else_help(true);
@@ -374,9 +374,10 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     crate::admin::connect_as(global.identity()?);
     // Commands for a single broker do not need a name server.
     let name_servers = global.name_servers();
-    let output = match command.shows {
-        true => matches.get_one("output").copied().unwrap_or_default(),
-        false => OutputFormat::Table,
+    let output = if command.shows {
+        matches.get_one("output").copied().unwrap_or_default()
+    } else {
+        OutputFormat::Table
     };
     let result = crate::admin::block_on(async {
         let broker = matches.try_get_one::<String>(BROKER.long).ok().flatten();
@@ -468,7 +469,7 @@ mod tests {
         clusterAclConfigVersion updateGlobalWhiteAddr";
 
     #[test]
-    fn every_command_of_the_original_is_here_or_refused_with_a_reason() {
+    fn every_command_of_upstream_is_here_or_refused_with_a_reason() {
         for name in UPSTREAM_COMMANDS.split_whitespace() {
             let here = commands().filter(|command| command.name == name).count();
             let left_out = UNSUPPORTED_COMMANDS

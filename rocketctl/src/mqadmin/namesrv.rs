@@ -82,9 +82,10 @@ async fn write_perm(call: CommandContext, writable: bool) -> Result<()> {
     let verb = if writable { "add" } else { "wipe" };
     let mut failed = 0;
     for address in name_servers(&call).await? {
-        let changed = match writable {
-            true => call.admin.add_write_perm_on(&address, broker).await,
-            false => call.admin.wipe_write_perm_on(&address, broker).await,
+        let changed = if writable {
+            call.admin.add_write_perm_on(&address, broker).await
+        } else {
+            call.admin.wipe_write_perm_on(&address, broker).await
         };
         let place = format!("{verb} write perm of broker[{broker}] in name server[{address}]");
         match changed {

@@ -123,7 +123,7 @@ impl MqadminProducer {
         Ok((queue.clone(), id.clone(), sent))
     }
 
-    /// Returns the unique id of the new message and the broker's answer.
+    /// Returns the unique id of the new message and the broker's response.
     async fn send_to(
         &mut self,
         queue: &MessageQueue,

@@ -8,7 +8,7 @@ use super::accounts::brokers;
 use super::java::{MqadminTable, TableLayout};
 use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, OptionSpec, required, value};
 
-/// Slaves get the change, too: those of the original have users of their own.
+/// Slaves get the change, too: those of upstream have users of their own.
 const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const USER: OptionSpec = required('u', "username", "Name of the user");
 const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");
@@ -191,8 +191,9 @@ const ACLS: TableLayout = TableLayout {
 };
 
 fn list(text: Option<&str>) -> Vec<String> {
-    let parts = text.unwrap_or_default().split(',').map(str::trim);
-    parts
+    text.unwrap_or_default()
+        .split(',')
+        .map(str::trim)
         .filter(|part| !part.is_empty())
         .map(str::to_owned)
         .collect()
@@ -335,9 +336,10 @@ fn show_acls(call: &CommandContext, acls: impl IntoIterator<Item = AclInfo>) -> 
                     json!(policy.policy_type),
                     json!(resource),
                     json!(format!("[{}]", actions.join(", "))),
-                    match source_ips.is_empty() {
-                        true => json!(null),
-                        false => json!(format!("[{}]", source_ips.join(", "))),
+                    if source_ips.is_empty() {
+                        json!(null)
+                    } else {
+                        json!(format!("[{}]", source_ips.join(", ")))
                     },
                     json!(decision),
                 ]);

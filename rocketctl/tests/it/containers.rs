@@ -55,7 +55,7 @@ fn mount(f: &LocalClusterFixture, pod: &PodSpec, name: &str) -> PathBuf {
     let Some(secret) = volume.and_then(|volume| volume.secret.as_ref()) else {
         return f.data().join("default/demo").join(POD).join(name);
     };
-    let directory = tempfile::tempdir_in(&f.folder).unwrap().keep();
+    let directory = tempfile::tempdir_in(&f.directory).unwrap().keep();
     let keys = match &secret.items {
         Some(items) => items.iter().map(|item| item.key.as_str()).collect(),
         None => vec!["ca.crt", "tls.crt", "tls.key"],
@@ -86,7 +86,7 @@ impl ContainerProcess {
             .iter()
             .flatten()
             .map(|m| (m.mount_path.as_str(), mount(f, pod, &m.name)))
-            .chain([(BUCKET, f.folder.path().join("bucket"))])
+            .chain([(BUCKET, f.directory.path().join("bucket"))])
             .collect();
         let localize = |value: &str| {
             paths
@@ -168,7 +168,7 @@ fn store_message(f: &LocalClusterFixture, spec: &Value, body: &str) {
 fn back_up(f: &LocalClusterFixture, pod: &PodSpec) -> ContainerProcess {
     let mut sidecar = ContainerProcess::start(f, pod, BACKUP);
     sidecar.expect("GET /metrics", "", "200 OK");
-    let directory = f.folder.path().join("bucket/default").join(POD);
+    let directory = f.directory.path().join("bucket/default").join(POD);
     wait_until("a backup", || {
         !f.ok(&["backup", "list", "--from", directory.to_str().unwrap()])
             .is_empty()

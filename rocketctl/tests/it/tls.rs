@@ -61,6 +61,6 @@ fn tls_stays_enforced_while_the_secret_changes() {
     let old = f.data().join("default/demo/secrets/second");
     let current = f.data().join("default/demo/secrets/demo-rocketmq-tls");
     std::fs::copy(current.join(CA_CERTIFICATE), old.join(CA_CERTIFICATE)).unwrap();
-    f.ok(&["topic", "list", "--tls-folder", current.to_str().unwrap()]);
-    f.fails(1, &["topic", "list", "--tls-folder", old.to_str().unwrap()]);
+    f.ok(&["topic", "list", "--tls-dir", current.to_str().unwrap()]);
+    f.fails(1, &["topic", "list", "--tls-dir", old.to_str().unwrap()]);
 }

@@ -1,4 +1,4 @@
-//! The floor: what Kubernetes needs for the same objects if no operator creates them.
+//! The baseline: what Kubernetes needs for the same objects if no operator creates them.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -66,12 +66,11 @@ pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Resul
 }
 
 fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod
-        .status
+    pod.status
         .iter()
-        .flat_map(|s| s.conditions.iter().flatten());
-    let mut ready = conditions.filter(|c| c.type_ == "Ready");
-    ready.any(|condition| condition.status == "True")
+        .flat_map(|s| s.conditions.iter().flatten())
+        .filter(|c| c.type_ == "Ready")
+        .any(|condition| condition.status == "True")
 }
 
 /// The objects of one kind, without what Kubernetes has added.

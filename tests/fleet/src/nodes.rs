@@ -225,8 +225,7 @@ fn ready(pod: &Pod, ip: IpAddr) -> Value {
     let names = ["PodScheduled", "Initialized", "ContainersReady", "Ready"];
     let conditions =
         names.map(|name| json!({"type": name, "status": "True", "lastTransitionTime": now}));
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let containers = containers.map(|container| {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers).map(|container| {
         json!({
             "name": container.name, "image": container.image, "imageID": "", "ready": true, "started": true,
             "restartCount": 0, "state": {"running": {"startedAt": now}},

@@ -154,7 +154,7 @@ impl RemotingService for FakeServerService {
     ) {
         let command = request.to_command();
         match self.0.respond(connection.local().ip(), &command) {
-            Some(answer) => answer.reply_to(&command).encode(out),
+            Some(response) => response.reply_to(&command).encode(out),
             // The pod is gone.
             None => connection.close(),
         }
@@ -167,7 +167,7 @@ pub(crate) async fn serve(servers: Arc<FakeServers>) -> Result<()> {
         let listener = TcpListener::bind(("0.0.0.0", port))
             .await
             .with_context(|| format!("port {port}"))?;
-        let answers = Arc::new(FakeServerService(servers.clone()));
+        let responses = Arc::new(FakeServerService(servers.clone()));
         let config = ServerConfig {
             max_connections: 100_000,
             ..ServerConfig::default()
@@ -175,7 +175,7 @@ pub(crate) async fn serve(servers: Arc<FakeServers>) -> Result<()> {
         tokio::spawn(remoting::serve(
             listener,
             config,
-            answers,
+            responses,
             CancellationToken::new(),
         ));
     }

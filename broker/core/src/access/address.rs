@@ -1,4 +1,4 @@
-//! White lists of addresses, in the forms that the original knows: `*`, `10.0.0.*`, `10.0.1-3.*`, `10.0.0.{1,2}`, several
+//! White lists of addresses, in the forms that upstream knows: `*`, `10.0.0.*`, `10.0.1-3.*`, `10.0.0.{1,2}`, several
 //! of them with commas, and the same for IPv6.
 
 use std::net::IpAddr;
@@ -38,8 +38,10 @@ impl AddressWhitelist {
     /// Whether the address is in the set.
     pub fn contains(&self, address: IpAddr) -> bool {
         fn within(parts: &[u16], ranges: &[(u16, u16)]) -> bool {
-            let mut both = parts.iter().zip(ranges);
-            both.all(|(part, (low, high))| (low..=high).contains(&part))
+            parts
+                .iter()
+                .zip(ranges)
+                .all(|(part, (low, high))| (low..=high).contains(&part))
         }
         self.all
             || self.ranges.iter().any(|range| match (range, address) {
@@ -72,7 +74,7 @@ fn expand_braces(text: &str) -> Option<Vec<String>> {
     };
     let (choices, after) = rest.split_once('}')?;
     let choices = choices.split(',').map(str::trim);
-    // More braces would mean every combination, which the original does not know either.
+    // More braces would mean every combination, which upstream does not know either.
     (!after.contains('{')).then(|| choices.map(|c| format!("{before}{c}{after}")).collect())
 }
 
@@ -83,9 +85,10 @@ fn range(text: &str) -> Option<AddressRange> {
             IpAddr::V6(ip) => AddressRange::V6(ip.segments().map(|part| (part, part))),
         });
     }
-    match text.contains(':') {
-        true => parts(text, ':', 16, u16::MAX).map(AddressRange::V6),
-        false => parts(text, '.', 10, u8::MAX.into()).map(AddressRange::V4),
+    if text.contains(':') {
+        parts(text, ':', 16, u16::MAX).map(AddressRange::V6)
+    } else {
+        parts(text, '.', 10, u8::MAX.into()).map(AddressRange::V4)
     }
 }
 
@@ -123,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forms_of_the_original() {
+    fn the_forms_of_upstream() {
         for (text, inside, outside) in [
             ("", "", "10.0.0.1 ::1"),
             ("*", "10.0.0.1 ::1", ""),

@@ -1,6 +1,6 @@
 //! Access control: who may do what with which topics and groups.
 //!
-//! [`plain`] has the accounts of the original's `plain_acl.yml`, [`users`] the users of 5.3. What a request needs is in
+//! [`plain`] has the accounts of upstream's `plain_acl.yml`, [`users`] the users of 5.3. What a request needs is in
 //! the broker's table of requests; the decisions here are functions over data.
 
 pub mod address;

@@ -1,4 +1,4 @@
-//! The accounts of `plain_acl.yml` and of the files in the folder `acl` beside it (upstream `PlainPermissionManager`).
+//! The accounts of `plain_acl.yml` and of the files in the directory `acl` beside it (upstream `PlainPermissionManager`).
 //!
 //! All files are read again when one of them has changed. If one cannot be used, the previous accounts stay in force.
 
@@ -22,13 +22,13 @@ use crate::config_file;
 
 /// The file with the accounts.
 const ACL_FILE: &str = "plain_acl.yml";
-/// The folder with further files.
+/// The directory with further files.
 const ACL_DIR: &str = "acl";
-/// A file in that folder that belongs to the original's tools.
+/// A file in that directory that belongs to upstream's tools.
 const TOOLS_ACL_FILE: &str = "tools.yml";
-/// Folders in [`ACL_DIR`] are read up to this depth, so that a link to a parent has an end.
+/// Directories in [`ACL_DIR`] are read up to this depth, so that a link to a parent has an end.
 const MAX_DEPTH: usize = 8;
-/// Names and secrets are longer than this, as in the original.
+/// Names and secrets are longer than this, as in upstream.
 const TOO_SHORT: usize = 6;
 /// Everybody with an account may send traces here.
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -64,7 +64,7 @@ impl<A> Default for PlainAclFile<A> {
     }
 }
 
-/// The version of a file. The original writes only these two fields.
+/// The version of a file. Upstream writes only these two fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct AclFileVersion {
@@ -153,7 +153,7 @@ impl ResourcePermissions {
                 .split_once('=')
                 .ok_or_else(|| format!("{entry}: expected name=permission"))?;
             let actions = permission(text).ok_or_else(|| format!("{entry}: {expected}"))?;
-            // The original keeps groups under the names of their retry topics.
+            // Upstream keeps groups under the names of their retry topics.
             let name = name.trim();
             let name = name.strip_prefix(RETRY).unwrap_or(name);
             read.of.insert(name.into(), actions);
@@ -258,10 +258,13 @@ impl PlainAccountTable {
         if self.white.iter().any(|white| white.contains(from)) {
             return Ok(());
         }
-        let user = access_key.filter(|key| !key.is_empty());
-        let user = user.ok_or(AccessDenied::Unsigned)?;
-        let account = self.of.get(user);
-        let account = account.ok_or_else(|| AccessDenied::Unknown(user.to_owned()))?;
+        let user = access_key
+            .filter(|key| !key.is_empty())
+            .ok_or(AccessDenied::Unsigned)?;
+        let account = self
+            .of
+            .get(user)
+            .ok_or_else(|| AccessDenied::Unknown(user.to_owned()))?;
         if account.white.contains(from) {
             return Ok(());
         }
@@ -278,18 +281,22 @@ impl PlainAccountTable {
                 "only administrators may send this request".to_owned(),
             ));
         }
-        let missing = wanted.resources.iter().find(|r| !account.allows(r));
-        missing.map_or(Ok(()), |r| {
-            let verb = match r.actions.intersects(ActionSet::PUB) {
-                true => "PUB",
-                false => "SUB",
-            };
-            let kind = match r.kind {
-                ResourceType::Group => "group",
-                _ => "topic",
-            };
-            Err(lacks(format!("{verb} on the {kind} {}", r.name)))
-        })
+        wanted
+            .resources
+            .iter()
+            .find(|r| !account.allows(r))
+            .map_or(Ok(()), |r| {
+                let verb = if r.actions.intersects(ActionSet::PUB) {
+                    "PUB"
+                } else {
+                    "SUB"
+                };
+                let kind = match r.kind {
+                    ResourceType::Group => "group",
+                    _ => "topic",
+                };
+                Err(lacks(format!("{verb} on the {kind} {}", r.name)))
+            })
     }
 
     /// Differs from that of all accounts that were read before.
@@ -324,7 +331,7 @@ impl PlainAccountTable {
             let account = PlainAccount::read(&written.value, path);
             let account = account.map_err(|reason| refuse(line, reason))?;
             let key = written.value.access_key.into_boxed_str();
-            // The first one counts, as in the original.
+            // The first one counts, as in upstream.
             if let Some(other) = self.of.get(&key) {
                 tracing::warn!(
                     "{}:{}: the accessKey {key} is in {} already; this account has no effect",
@@ -368,14 +375,14 @@ fn parse<A: for<'a> Deserialize<'a>>(
     })
 }
 
-/// The files in their order: those of the folder first.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    fn below(folder: &Path, depth: usize, found: &mut Vec<PathBuf>) {
-        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+/// The files in their order: those of the directory first.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    fn below(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         paths.sort();
         for path in paths {
-            // Kubernetes keeps the files of a mounted Secret in hidden folders, and links to them.
+            // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to them.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let hidden = name.starts_with('.') || name == TOOLS_ACL_FILE;
             let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
@@ -387,14 +394,14 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         }
     }
     let mut found = Vec::new();
-    below(&folder.join(ACL_DIR), 0, &mut found);
-    found.push(folder.join(ACL_FILE));
+    below(&directory.join(ACL_DIR), 0, &mut found);
+    found.push(directory.join(ACL_FILE));
     found
 }
 
 /// The accounts as they are written, to make users of 5.3 of them. Of several with the same name the first one counts.
-pub fn raw_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
-    let seen = stamps(folder);
+pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
+    let seen = stamps(directory);
     // This checks all values.
     let accounts = load(&seen)?;
     if !accounts.white.is_empty() {
@@ -415,7 +422,7 @@ pub fn raw_accounts(folder: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclErr
 
 /// The accounts in force, and where they come from.
 pub struct PlainAcl {
-    folder: PathBuf,
+    directory: PathBuf,
     accounts: ArcSwap<PlainAccountTable>,
     /// The files that were read last. The lock lets only one thread read or write them.
     seen: Mutex<Vec<(PathBuf, FileFingerprint)>>,
@@ -425,18 +432,18 @@ pub struct PlainAcl {
 }
 
 impl PlainAcl {
-    /// Reads the files in `folder`.
-    pub fn open(folder: &Path) -> Result<Self, PlainAclError> {
-        let seen = stamps(folder);
+    /// Reads the files in `directory`.
+    pub fn open(directory: &Path) -> Result<Self, PlainAclError> {
+        let seen = stamps(directory);
         let accounts = load(&seen)?;
         if accounts.is_empty() {
             tracing::warn!(
                 "aclEnable=true, but {} has no account: every request is refused",
-                folder.join(ACL_FILE).display()
+                directory.join(ACL_FILE).display()
             );
         }
         Ok(Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             accounts: ArcSwap::from_pointee(accounts),
             seen: Mutex::new(seen),
             outdated: AtomicBool::new(false),
@@ -460,7 +467,7 @@ impl PlainAcl {
     }
 
     fn take(&self, seen: &mut Vec<(PathBuf, FileFingerprint)>) -> Result<bool, PlainAclError> {
-        let now = stamps(&self.folder);
+        let now = stamps(&self.directory);
         if *seen == now {
             return Ok(false);
         }
@@ -474,23 +481,26 @@ impl PlainAcl {
     /// The version of each file.
     pub fn versions(&self) -> Vec<(PathBuf, DataVersion)> {
         let accounts = self.accounts.load();
-        let versions = accounts.versions.iter().map(|(path, version)| {
-            let version = DataVersion {
-                counter: version.counter,
-                timestamp: version.timestamp,
-                ..DataVersion::default()
-            };
-            (path.clone(), version)
-        });
-        versions.collect()
+        accounts
+            .versions
+            .iter()
+            .map(|(path, version)| {
+                let version = DataVersion {
+                    counter: version.counter,
+                    timestamp: version.timestamp,
+                    ..DataVersion::default()
+                };
+                (path.clone(), version)
+            })
+            .collect()
     }
 
-    /// Changes a file. Comments in it are lost, as with the original. Blocks.
+    /// Changes a file. Comments in it are lost, as with upstream. Blocks.
     pub fn edit(&self, edit: PlainAclEdit, now_ms: i64) -> Result<(), String> {
         let mut seen = self.seen.lock();
         // Nobody else's change may get lost.
         self.take(&mut seen).map_err(|error| error.to_string())?;
-        let main = self.folder.join(ACL_FILE);
+        let main = self.directory.join(ACL_FILE);
         let path = {
             let accounts = self.accounts.load();
             let of = |key: &str| accounts.of.get(key).map(|account| account.file.clone());
@@ -558,9 +568,9 @@ fn merge(old: &mut PlainAccessConfig, new: PlainAccessConfig) {
     take(&mut old.group_perms, new.group_perms);
 }
 
-fn stamps(folder: &Path) -> Vec<(PathBuf, FileFingerprint)> {
+fn stamps(directory: &Path) -> Vec<(PathBuf, FileFingerprint)> {
     let stamp = |path: PathBuf| (path.clone(), FileFingerprint::of(&path));
-    files(folder).into_iter().map(stamp).collect()
+    files(directory).into_iter().map(stamp).collect()
 }
 
 fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAccountTable, PlainAclError> {
@@ -592,7 +602,7 @@ mod tests {
 
     use super::*;
 
-    /// The file of the original's distribution.
+    /// The file of upstream's distribution.
     const ORIGINAL: &str = "# comment\nglobalWhiteRemoteAddresses:\n  - 10.10.103.*\n  - 192.168.0.*\n\naccounts:\n  - accessKey: RocketMQ\n    secretKey: 12345678\n    whiteRemoteAddress:\n    admin: false\n    defaultTopicPerm: DENY\n    defaultGroupPerm: SUB\n    topicPerms:\n      - topicA=DENY\n      - topicB=PUB|SUB\n      - topicC=SUB\n    groupPerms:\n      # the group should convert to retry topic\n      - groupA=DENY\n      - groupB=PUB|SUB\n      - groupC=SUB\n\n  - accessKey: rocketmq2\n    secretKey: 12345678\n    whiteRemoteAddress: 192.168.1.*\n    # if it is admin, it could access all resources\n    admin: true\n";
 
     fn ask(
@@ -633,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_are_those_of_the_original() {
+    fn decisions_are_those_of_upstream() {
         let mut accounts = PlainAccountTable::default();
         accounts.add(Path::new("plain_acl.yml"), ORIGINAL).unwrap();
         for (from, user, signed, wanted, expected) in [
@@ -709,8 +719,8 @@ mod tests {
             ("10.0.0.1", "RocketMQ!", true, "", "only administrators"),
             ("10.0.0.1", "rocketmq2!", true, "pub:x sub:y group:z", "yes"),
         ] {
-            let answer = ask(&accounts, from, user, signed, wanted);
-            assert!(answer.contains(expected), "{user} {wanted}: {answer}");
+            let response = ask(&accounts, from, user, signed, wanted);
+            assert!(response.contains(expected), "{user} {wanted}: {response}");
         }
     }
 
@@ -772,10 +782,10 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_in_the_order_of_the_original_and_again_when_they_change() {
-        let folder = tempfile::tempdir().unwrap();
+    fn files_are_read_in_the_order_of_upstream_and_again_when_they_change() {
+        let directory = tempfile::tempdir().unwrap();
         let put = |name: &str, text: &str| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         };
@@ -785,27 +795,27 @@ mod tests {
         put("acl/team/a.yaml", &account("of-team"));
         put("acl/tools.yml", "accessKey: x\nsecretKey: y\n");
         put("acl/..data/a.yml", "not: [read");
-        let acl = PlainAcl::open(folder.path()).unwrap();
+        let acl = PlainAcl::open(directory.path()).unwrap();
         let file = |acl: &PlainAcl| acl.accounts().of["RocketMQ"].file.clone();
-        assert_eq!(file(&acl), folder.path().join("acl/team/a.yaml"));
+        assert_eq!(file(&acl), directory.path().join("acl/team/a.yaml"));
         assert!(!acl.refresh().unwrap(), "nothing has changed");
 
         put("acl/team/a.yaml", "accounts:\n- {accessKey: RocketMQ, secr");
         assert!(acl.refresh().is_err());
         assert!(acl.is_outdated());
         assert_eq!(acl.accounts().len(), 1, "the last good state stays");
-        fs::remove_file(folder.path().join("acl/team/a.yaml")).unwrap();
+        fs::remove_file(directory.path().join("acl/team/a.yaml")).unwrap();
         assert!(acl.refresh().unwrap());
         assert!(!acl.is_outdated());
-        assert_eq!(file(&acl), folder.path().join("plain_acl.yml"));
+        assert_eq!(file(&acl), directory.path().join("plain_acl.yml"));
     }
 
     #[test]
     fn the_tools_change_accounts_in_their_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("plain_acl.yml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("plain_acl.yml");
         fs::write(&path, ORIGINAL).unwrap();
-        let acl = PlainAcl::open(folder.path()).unwrap();
+        let acl = PlainAcl::open(directory.path()).unwrap();
         let new = |key: &str, secret: Option<&str>| PlainAccessConfig {
             access_key: key.to_owned(),
             secret_key: secret.map(str::to_owned),

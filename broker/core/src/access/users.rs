@@ -95,10 +95,10 @@ pub fn name_of(subject: &str) -> Result<&str, String> {
 }
 
 fn named<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static str, T)> {
-    let found = names
+    names
         .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
-    found.copied()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()))
+        .copied()
 }
 
 impl User {
@@ -149,11 +149,12 @@ impl User {
             (_, new.user_status) =
                 found.ok_or(format!("userStatus {text}: expected enable or disable"))?;
         }
-        match new.username.len().max(new.password.len()) > MAX_TEXT_BYTES {
-            true => Err(format!(
+        if new.username.len().max(new.password.len()) > MAX_TEXT_BYTES {
+            Err(format!(
                 "names and passwords have at most {MAX_TEXT_BYTES} bytes"
-            )),
-            false => Ok(new),
+            ))
+        } else {
+            Ok(new)
         }
     }
 
@@ -213,7 +214,7 @@ impl User {
         Ok(new)
     }
 
-    /// The user for an answer; the password only if the asking user may see it.
+    /// The user for a response; the password only if the asking user may see it.
     pub fn info(&self, with_password: bool) -> UserInfo {
         let (user_type, user_status) = match (self.user_type, self.user_status) {
             (UserType::Super, UserStatus::Enable) => ("Super", "enable"),
@@ -278,12 +279,14 @@ impl User {
             }
         };
         let listed = |kind: &'static str, list: &Option<Vec<String>>| {
-            let list = list.clone().unwrap_or_default();
-            let list = list.into_iter().filter_map(move |text| {
-                let (name, permission) = text.split_once('=')?;
-                Some(entry(kind, name, permission))
-            });
-            list.collect::<Vec<_>>()
+            list.clone()
+                .unwrap_or_default()
+                .into_iter()
+                .filter_map(move |text| {
+                    let (name, permission) = text.split_once('=')?;
+                    Some(entry(kind, name, permission))
+                })
+                .collect::<Vec<_>>()
         };
         let by_default = |kind: &str, permission: &Option<String>| {
             let permission = permission.as_deref().filter(|text| !text.trim().is_empty());
@@ -309,9 +312,10 @@ impl User {
                 policy_type: Some(kind.to_owned()),
             })
             .collect();
-        match policies.is_empty() {
-            true => Ok(user),
-            false => user.granted(&policies),
+        if policies.is_empty() {
+            Ok(user)
+        } else {
+            user.granted(&policies)
         }
     }
 }
@@ -324,9 +328,9 @@ fn policy_type(text: Option<&str>) -> Result<&'static str, String> {
         None => Ok(CUSTOM),
         Some(text) => {
             let found = named(text, &[(CUSTOM, ()), (DEFAULT, ())]);
-            let found =
-                found.ok_or_else(|| format!("policyType {text}: expected Custom or Default"));
-            found.map(|(name, ())| name)
+            found
+                .ok_or_else(|| format!("policyType {text}: expected Custom or Default"))
+                .map(|(name, ())| name)
         }
     }
 }
@@ -443,13 +447,18 @@ fn read(entry: &PolicyEntryInfo) -> Result<(PolicyEntryInfo, PolicyRule), String
         .ok_or_else(|| format!("decision {}: expected Allow or Deny", entry.decision))?;
     let source = |text: &String| {
         let text = text.trim();
-        let one = text.parse::<IpAddr>().map(IpNet::from);
-        one.or_else(|_| text.parse::<IpNet>()).map_err(|_| {
-            format!("sourceIp {text}: expected an address, or a network as 10.0.0.0/8")
-        })
+        text.parse::<IpAddr>()
+            .map(IpNet::from)
+            .or_else(|_| text.parse::<IpNet>())
+            .map_err(|_| {
+                format!("sourceIp {text}: expected an address, or a network as 10.0.0.0/8")
+            })
     };
-    let sources = entry.source_ips.iter().map(source);
-    let sources = sources.collect::<Result<_, _>>()?;
+    let sources = entry
+        .source_ips
+        .iter()
+        .map(source)
+        .collect::<Result<_, _>>()?;
     let checked = PolicyEntryInfo {
         actions: names,
         decision: decision.to_owned(),
@@ -482,10 +491,12 @@ impl CompiledUser {
     pub fn new(user: User) -> Self {
         let rules = |kind: &str| {
             let policies = user.policies.iter();
-            let entries = policies.filter(|policy| policy.policy_type.as_deref() == Some(kind));
-            let entries = entries.flat_map(|policy| &policy.entries);
-            let rules = entries.map(|entry| read(entry).map(|(_, rule)| rule));
-            let mut rules = rules.collect::<Result<Vec<_>, _>>()?;
+            let entries = policies
+                .filter(|policy| policy.policy_type.as_deref() == Some(kind))
+                .flat_map(|policy| &policy.entries);
+            let mut rules = entries
+                .map(|entry| read(entry).map(|(_, rule)| rule))
+                .collect::<Result<Vec<_>, _>>()?;
             rules.sort_by_key(|rule| (rule.on.rank(), rule.allows));
             Ok::<_, String>(rules)
         };
@@ -533,17 +544,18 @@ impl CompiledUser {
             AccessRequest {
                 super_user: true, ..
             } => Some("only super users may send this request".to_owned()),
-            AccessRequest { resources, .. } => {
-                let refused = resources.iter().find(|r| !self.allows(from, r));
-                refused.map(|resource| {
-                    let actions = ACTIONS[1..].iter();
-                    let actions =
-                        actions.filter(|(_, action)| resource.actions.intersects(*action));
-                    let actions: Vec<&str> = actions.map(|(name, _)| *name).collect();
+            AccessRequest { resources, .. } => resources
+                .iter()
+                .find(|r| !self.allows(from, r))
+                .map(|resource| {
+                    let actions: Vec<&str> = ACTIONS[1..]
+                        .iter()
+                        .filter(|(_, action)| resource.actions.intersects(*action))
+                        .map(|(name, _)| *name)
+                        .collect();
                     let kind = kind_name(resource.kind);
                     format!("{} on {kind}:{}", actions.join(" or "), resource.name)
-                })
-            }
+                }),
         };
         missing.map_or(Ok(()), |missing| {
             Err(AccessDenied::Forbidden {
@@ -559,9 +571,11 @@ impl CompiledUser {
                 && rule.on.covers(resource)
                 && (rule.sources.is_empty() || rule.sources.iter().any(|net| net.contains(&from)))
         };
-        let custom = self.custom.iter().find(decides);
-        let decided = custom.or_else(|| self.default.iter().find(decides));
-        decided.is_some_and(|rule| rule.allows)
+        self.custom
+            .iter()
+            .find(decides)
+            .or_else(|| self.default.iter().find(decides))
+            .is_some_and(|rule| rule.allows)
     }
 }
 

@@ -222,8 +222,9 @@ impl ConsumerGroup {
 
     pub fn subscriptions(&self) -> BTreeMap<String, Arc<SubscriptionData>> {
         let state = self.state.read();
-        let subscriptions = state.subscriptions.iter();
-        subscriptions
+        state
+            .subscriptions
+            .iter()
             .map(|(topic, s)| (topic.clone(), Arc::clone(&s.data)))
             .collect()
     }

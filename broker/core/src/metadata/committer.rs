@@ -124,7 +124,7 @@ impl MetadataChanges {
         out
     }
 
-    /// Decodes changes; `None` if this version did not write them. Topics whose names are not valid for folders are
+    /// Decodes changes; `None` if this version did not write them. Topics whose names are not valid for directories are
     /// left out.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&VERSION, text) = bytes.split_first()? else {
@@ -273,7 +273,7 @@ impl MetadataCommitter for LocalFileCommitter {
         self.0.is_idle()
     }
 
-    /// If a file cannot be written, the answer is delayed only for a short time. The saver logs the error and tries
+    /// If a file cannot be written, the response is delayed only for a short time. The saver logs the error and tries
     /// again.
     fn wait_committed(&self, _since: MetadataVersion) -> CommitFuture<'_> {
         Box::pin(async {

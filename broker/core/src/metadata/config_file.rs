@@ -84,8 +84,8 @@ fn read_one<T: DeserializeOwned>(
 
 /// Replaces the content of `path` durably, and keeps the old content as `.bak`.
 pub fn write(path: &Path, text: &str) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(folder)?;
+    let directory = path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(directory)?;
     let backup = backup_path(path);
     if path.exists() {
         // The old file keeps its name until it is replaced, so one of the two names always has complete content.
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn the_previous_version_stays_as_bak_and_is_read_when_the_file_is_damaged() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config/x.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config/x.json");
         assert!(read::<TestTable>(&path).unwrap().is_none());
         write(&path, r#"{"offsetTable":{"a":1}}"#).unwrap();
         write(&path, r#"{"offsetTable":{"a":2}}"#).unwrap();
@@ -308,14 +308,14 @@ mod tests {
 
     #[test]
     fn a_file_and_bak_both_damaged_are_an_error_not_an_empty_table() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.json");
         fs::write(&path, "{").unwrap();
         assert!(matches!(
             read::<TestTable>(&path),
             Err(ConfigFileError::Damaged { .. })
         ));
-        fs::write(folder.path().join("x.json.bak"), "{").unwrap();
+        fs::write(directory.path().join("x.json.bak"), "{").unwrap();
         assert!(matches!(
             read::<TestTable>(&path),
             Err(ConfigFileError::Damaged { .. })
@@ -324,8 +324,8 @@ mod tests {
 
     #[test]
     fn unquoted_integer_keys_of_fastjson_are_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.json");
         fs::write(&path, "{\n\t\"offsetTable\":{0:5,1:7\n\t}\n}").unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["1"],
@@ -335,15 +335,15 @@ mod tests {
 
     #[test]
     fn the_saver_writes_the_newest_text_and_reports_a_failure() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = ConfigFileWriter::start().unwrap();
-        let path = folder.path().join("a.json");
+        let path = directory.path().join("a.json");
         for n in 0..100 {
             saver.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
         }
         assert!(saver.flush());
         assert_eq!(read::<TestTable>(&path).unwrap().unwrap()["n"]["n"], 99);
-        let blocked = folder.path().join("file");
+        let blocked = directory.path().join("file");
         fs::write(&blocked, "x").unwrap();
         saver.save(blocked.join("b.json"), "{}".to_owned());
         assert!(!saver.flush());

@@ -17,7 +17,7 @@ pub const NO_OFFSET: i64 = -1;
 ///
 /// `own` has the queues whose offset was committed to this slave, with the master's offset at that time. The slave
 /// keeps such an offset until the master has it, or until somebody resets or deletes it there. For all other queues the
-/// master's offset is copied when it has changed since the last answer (`seen`), even if it is lower now. In the first
+/// master's offset is copied when it has changed since the last response (`seen`), even if it is lower now. In the first
 /// answer after the master was away, changes cannot be seen. Then the higher offset is kept, because a killed master
 /// may have lost the offsets of its last seconds.
 pub fn offsets(
@@ -147,7 +147,7 @@ mod tests {
     }
 
     /// Each row is one queue. Inputs: the slave's offset, the master's offset when the slave's was committed, and the
-    /// master's last and current answer. Results: the offset to keep, and whether it must still be sent to the master.
+    /// master's last and current response. Results: the offset to keep, and whether it must still be sent to the master.
     #[test]
     fn what_was_committed_here_stays_until_the_master_has_it() {
         let none = None::<i64>;

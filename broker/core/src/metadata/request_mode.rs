@@ -29,7 +29,7 @@ impl MessageRequestModeManager {
         })
     }
 
-    /// The answer to GET_ALL_MESSAGE_REQUEST_MODE (402).
+    /// The response to GET_ALL_MESSAGE_REQUEST_MODE (402).
     pub fn wrapper(&self) -> MessageRequestModeSerializeWrapper {
         self.table.lock().clone()
     }

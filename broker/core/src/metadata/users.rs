@@ -22,7 +22,7 @@ use crate::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter, 
 use crate::config::AuthSettings;
 use crate::config_file::{self, ConfigFileWriter};
 
-/// The content of the file, and of the answer to slaves.
+/// The content of the file, and of the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UserTable {
@@ -117,9 +117,10 @@ impl UserManager {
         clock: Arc<dyn Clock>,
         agreement: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<UserTable> = match agreement.starts_empty() {
-            true => None,
-            false => config_file::read(&path)?,
+        let stored: Option<UserTable> = if agreement.starts_empty() {
+            None
+        } else {
+            config_file::read(&path)?
         };
         let stored = stored.unwrap_or_default();
         let manager = Self {
@@ -159,9 +160,10 @@ impl UserManager {
             return Ok(());
         }
         let account = self.authenticate(access_key, is_signed)?;
-        match needs_permission {
-            true => account.authorize(from, &wanted()),
-            false => Ok(()),
+        if needs_permission {
+            account.authorize(from, &wanted())
+        } else {
+            Ok(())
         }
     }
 
@@ -171,10 +173,12 @@ impl UserManager {
         access_key: Option<&str>,
         is_signed: impl FnOnce(&SigningKey) -> bool,
     ) -> Result<Arc<CompiledUser>, AccessDenied> {
-        let name = access_key.filter(|key| !key.is_empty());
-        let name = name.ok_or(AccessDenied::Unsigned)?;
-        let account = self.find(name);
-        let account = account.ok_or_else(|| AccessDenied::NoUser(name.to_owned()))?;
+        let name = access_key
+            .filter(|key| !key.is_empty())
+            .ok_or(AccessDenied::Unsigned)?;
+        let account = self
+            .find(name)
+            .ok_or_else(|| AccessDenied::NoUser(name.to_owned()))?;
         account.authenticate(is_signed)?;
         Ok(account)
     }
@@ -187,8 +191,11 @@ impl UserManager {
     /// The user with this name.
     pub fn find(&self, name: &str) -> Option<Arc<CompiledUser>> {
         let table = self.table.load();
-        let found = table.accounts.get(name);
-        found.or_else(|| self.configured.get(name)).cloned()
+        table
+            .accounts
+            .get(name)
+            .or_else(|| self.configured.get(name))
+            .cloned()
     }
 
     /// All users, by name, with those of the configuration.
@@ -373,7 +380,7 @@ mod tests {
     use super::*;
     use crate::committer::LocalFileCommitter;
 
-    fn open(folder: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
+    fn open(directory: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
         let settings = AuthSettings {
             users: vec![User::administrator("root", "first")],
             authorizes: true,
@@ -382,7 +389,7 @@ mod tests {
         };
         let agreement = Arc::new(LocalFileCommitter::new(Arc::clone(saver)));
         let clock = Arc::new(store::SystemClock);
-        let path = folder.join("users.json");
+        let path = directory.join("users.json");
         UserManager::load(path, settings, Arc::clone(saver), clock, agreement).unwrap()
     }
 
@@ -398,9 +405,9 @@ mod tests {
 
     #[test]
     fn users_survive_a_restart_and_a_file_that_was_cut_off() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(folder.path(), &saver);
+        let users = open(directory.path(), &saver);
         for name in ["a", "b"] {
             create(&users, name);
             assert!(saver.flush());
@@ -408,11 +415,11 @@ mod tests {
         let names = |users: &UserManager| -> Vec<String> {
             users.all().into_iter().map(|user| user.username).collect()
         };
-        assert_eq!(names(&open(folder.path(), &saver)), ["a", "b", "root"]);
-        let path = folder.path().join("users.json");
+        assert_eq!(names(&open(directory.path(), &saver)), ["a", "b", "root"]);
+        let path = directory.path().join("users.json");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &text[..text.len() / 2]).unwrap();
-        assert_eq!(names(&open(folder.path(), &saver)), ["a", "root"]);
+        assert_eq!(names(&open(directory.path(), &saver)), ["a", "root"]);
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
@@ -423,9 +430,9 @@ mod tests {
 
     #[test]
     fn configured_users_can_be_changed_but_not_deleted() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(folder.path(), &saver);
+        let users = open(directory.path(), &saver);
         let deleted = users.change("root", |_| Ok(None)).unwrap_err().to_string();
         assert!(deleted.contains("initAuthenticationUser"), "{deleted}");
         let info = UserInfo {
@@ -440,9 +447,9 @@ mod tests {
 
     #[test]
     fn white_lists_name_requests_that_need_no_user_or_no_permission() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(folder.path(), &saver);
+        let users = open(directory.path(), &saver);
         create(&users, "a");
         let here = "::1".parse().unwrap();
         let decide = |request, user| {
@@ -464,9 +471,9 @@ mod tests {
 
     #[test]
     fn slaves_get_the_table_in_parts() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
-        let users = open(folder.path(), &saver);
+        let users = open(directory.path(), &saver);
         ["a", "b", "c"].iter().for_each(|name| create(&users, name));
         let (mut all, mut after) = (UserTable::default(), Some(String::new()));
         let mut parts = 0;
@@ -477,7 +484,7 @@ mod tests {
             (after, parts) = (next, parts + 1);
         }
         assert_eq!(parts, 3);
-        let slave = open(&folder.path().join("slave"), &saver);
+        let slave = open(&directory.path().join("slave"), &saver);
         slave.sync_from_master(all);
         assert_eq!(slave.rows(), users.rows());
         assert_eq!(slave.data_version(), users.data_version());

@@ -270,14 +270,14 @@ keys! {
     AtStart important "brokerIP1" broker_ip1: String = String::new(), "address or name for clients; message ids contain the address; empty: advertisedHost, else the first suitable local address";
     AtStart important "brokerIP2" broker_ip2: String = String::new(), "address or name for slaves, for replication and for all other requests to their master; empty: brokerIP1";
     AtStart "advertisedHost" advertised_host: String = String::new(), "a name that is resolved once at the start; its address becomes brokerIP1 (RocketCluster's own key)";
-    AtStart important "listenPort" listen_port: u16 = 10911, "main port; the fast port, which serves everything but pulls, is two below it; 0: any free port, without a fast port";
+    AtStart important "listenPort" listen_port: u16 = 10911, "main port; the VIP channel port, which serves everything but pulls, is two below it; 0: any free port, without a VIP channel port";
     AtStart "haListenPort" ha_listen_port: u16 = 0, "port for replication to slaves; 0: listenPort + 1, or any free port if listenPort is 0";
     AtStart "bindAddress" bind_address: String = "0.0.0.0".to_owned(), "local address to listen on; 0.0.0.0: every address, IPv6 included";
-    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with the original's proxy; 0: none; it must have the same distance from listenPort on every broker, see docs/grpc.md";
+    AtStart "grpcServerPort" grpc_server_port: u16 = 0, "port for 5.x clients that speak gRPC, 8081 with upstream's proxy; 0: none; it must have the same distance from listenPort on every broker, see docs/grpc.md";
     AtStart "externalGrpcServerPort" external_grpc_server_port: u16 = 0, "second port for gRPC clients that cannot reach the brokers' own addresses; 0: none; its answers have the addresses of the name servers' KV namespace `EXTERNAL_ADDRESSES`, see docs/grpc.md (RocketCluster's own key)";
     AtStart "httpPort" http_port: u16 = 10913, "port of /livez, /readyz, /startupz and /metrics; 0: none; the default port is released if another server needs it (RocketCluster's own key)";
     Dynamic "metricsOtelCardinalityLimit" metrics_otel_cardinality_limit: i32 = 50_000 => 1..=1_000_000, "most series of one metric in /metrics; the metric rocketmq_broker_series_left_out counts the others";
-    AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under the original's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
+    AtStart "tlsConfigFile" tls_config_file: String = String::new(), "file with the settings of TLS under upstream's names (tls.server.mode and others); empty: /etc/rocketmq/tls.properties if it exists (RocketCluster's own key)";
     AtStart "useTLS" use_tls: bool = false, "use TLS for connections to name servers and other brokers, like tls.enable=true";
     Dynamic important "brokerPermission" broker_permission: i32 = 6 => 0..=6, "permission for the whole broker: 2 write + 4 read; after a change the broker registers again";
 
@@ -297,8 +297,8 @@ keys! {
     Dynamic "validateSystemTopicWhenUpdateTopic" validate_system_topic_when_update_topic: bool = true, "refuse to create or change system topics";
     Dynamic "notifyConsumerIdsChangedEnable" notify_consumer_ids_changed_enable: bool = true, "notify consumers at once when their group changes";
 
-    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(std::env::var("HOME").ok()), "folder of the store; only one process can use it at a time";
-    AtStart important "storePathCommitLog" store_path_commit_log: String = String::new(), "folder of the log; empty: commitlog in storePathRootDir";
+    AtStart important "storePathRootDir" store_path_root_dir: String = default_store_path(std::env::var("HOME").ok()), "directory of the store; only one process can use it at a time";
+    AtStart important "storePathCommitLog" store_path_commit_log: String = String::new(), "directory of the log; empty: commitlog in storePathRootDir";
     AtStart "mappedFileSizeCommitLog" mapped_file_size_commit_log: i64 = 1_073_741_824 => 65_536..=MAX_I32, "size of a log file in bytes; used only for an empty store, else existing files decide";
     AtStart "mappedFileSizeConsumeQueue" mapped_file_size_consume_queue: i64 = 6_000_000 => 20..=MAX_I32, "size of a queue file in bytes, rounded up to a multiple of 20; used only for an empty store";
     AtStart important "flushDiskType" flush_disk_type: FlushDiskType = FlushDiskType::AsyncFlush, "SYNC_FLUSH: a send is acknowledged when the message is on disk; ASYNC_FLUSH: when it is in the page cache";
@@ -365,7 +365,7 @@ keys! {
     Dynamic "offsetCheckInSlave" offset_check_in_slave: bool = false, "a slave corrects a consumer whose offset is outside of the queue; false: the slave does not, because its master may have more messages";
     Dynamic "slaveSyncIntervalMs" slave_sync_interval_ms: i32 = 1_000 => 1..=MAX_I32, "ms between two copies of the master's offsets; a slave copies topics and groups every third time, in a dledger group they are in the log (RocketCluster's own key)";
     Dynamic "litePullMessageEnable" lite_pull_message_enable: bool = true, "serve request 361";
-    Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "consumers may filter by SQL92 expressions; false, the original's default, refuses them";
+    Dynamic "enablePropertyFilter" enable_property_filter: bool = true, "consumers may filter by SQL92 expressions; false, upstream's default, refuses them";
     AtStart "enableLmq" enable_lmq: bool = false, "serve light queues (`%LMQ%…`), which rocketmq-mqtt needs; set enableMultiDispatch, too, and both on every broker of the group";
     AtStart "enableMultiDispatch" enable_multi_dispatch: bool = false, "put messages into the light queues that they name; see enableLmq";
     AtStart "maxLmqConsumeQueueNum" max_lmq_consume_queue_num: i32 = 20_000 => 0..=MAX_I32, "most light queues; a message that names a further one is refused";
@@ -399,11 +399,11 @@ keys! {
     AtStart "dLegerGroup" d_leger_group: String = String::new(), "name of the dledger group; empty: brokerName";
     AtStart "dLegerPeers" d_leger_peers: String = String::new(), "members of the dledger group at its first start, `n0-host:port;n1-host:port;…`; later members are changed by requests";
     AtStart "dLegerSelfId" d_leger_self_id: String = String::new(), "the id of this broker in dLegerPeers, `nK`";
-    AtStart "storePathDLedgerCommitLog" store_path_dledger_commit_log: String = String::new(), "folder of the log and state of a dledger member; empty: dledger-nK in storePathRootDir";
+    AtStart "storePathDLedgerCommitLog" store_path_dledger_commit_log: String = String::new(), "directory of the log and state of a dledger member; empty: dledger-nK in storePathRootDir";
     AtStart "preferredLeaderId" preferred_leader_id: String = String::new(), "the member that should be leader whenever possible, `nK`";
     AtStart "enableControllerMode" enable_controller_mode: bool = false, "not served; see enableDLegerCommitLog";
     AtStart "aclEnable" acl_enable: bool = false, "check the signature and the permissions of every request, with the accounts of plain_acl.yml; see docs/security.md";
-    AtStart "aclConfigPath" acl_config_path: String = String::new(), "folder with plain_acl.yml and the folder acl; empty: $ROCKETMQ_HOME/conf, else the folder of the file given with -c (RocketCluster's own key)";
+    AtStart "aclConfigPath" acl_config_path: String = String::new(), "directory with plain_acl.yml and the directory acl; empty: $ROCKETMQ_HOME/conf, else the directory of the file given with -c (RocketCluster's own key)";
     AtStart "innerClientAuthenticationCredentials" inner_client_authentication_credentials: Redacted = Redacted::default(), "user of this broker for its requests to other brokers, `{\"accessKey\":\"…\",\"secretKey\":\"…\"}`";
     AtStart "otherInnerClientAuthenticationCredentials" other_inner_client_authentication_credentials: Redacted = Redacted::default(), "another user as which other brokers may sign, while innerClientAuthenticationCredentials changes from one broker to the next (RocketCluster's own key)";
     AtStart "authenticationEnabled" authentication_enabled: bool = false, "only serve requests that a user of 5.3 has signed; see docs/security.md";
@@ -432,7 +432,7 @@ pub const UNSUPPORTED_KEYS: &[(&str, &str, &str)] = &[
     (
         "readOnlyCommitLogStorePaths",
         "",
-        "several log folders are not served; messages that lie there would be missing",
+        "several log directories are not served; messages that lie there would be missing",
     ),
     (
         "authenticationProvider",
@@ -653,7 +653,7 @@ pub const NOT_APPLICABLE: &[(&str, &str)] = &[
         "splitRegistrationSize",
         "see enableSplitRegistration; a part has about 1 MiB",
     ),
-    ("rocketmqHome", "the broker needs no installation folder"),
+    ("rocketmqHome", "the broker needs no installation directory"),
     ("destroyMapedFileIntervalForcibly", "files are not mapped"),
     ("redeleteHangedFileInterval", "files are not mapped"),
     ("warmMapedFileEnable", "files are not mapped"),
@@ -1317,7 +1317,7 @@ impl BrokerConfig {
             return refuse(
                 "listenPort",
                 self.listen_port,
-                "the fast port would be below 1",
+                "the VIP channel port would be below 1",
             );
         }
         let host = |key: &'static str, text: &str| match (text, AdvertisedHost::read(text)) {
@@ -1334,17 +1334,17 @@ impl BrokerConfig {
         };
         let root: PathBuf = self.store_path_root_dir.clone().into();
         if self.store_path_root_dir.is_empty() {
-            return refuse("storePathRootDir", "", "the store needs a folder");
+            return refuse("storePathRootDir", "", "the store needs a directory");
         }
-        for (key, folders) in [
+        for (key, directories) in [
             ("storePathCommitLog", &self.store_path_commit_log),
             (
                 "storePathDLedgerCommitLog",
                 &self.store_path_dledger_commit_log,
             ),
         ] {
-            if folders.contains(',') {
-                return refuse(key, folders, "several log folders are not served");
+            if directories.contains(',') {
+                return refuse(key, directories, "several log directories are not served");
             }
         }
         self.clamp();
@@ -1393,11 +1393,12 @@ impl BrokerConfig {
                 .map(|user| User::administrator(&user.access_key, &user.secret_key)),
         );
         let codes = |key: &'static str, text: &str| {
-            let codes = text
+            let codes: Result<Vec<i32>, _> = text
                 .split(',')
                 .map(str::trim)
-                .filter(|code| !code.is_empty());
-            let codes: Result<Vec<i32>, _> = codes.map(str::parse).collect();
+                .filter(|code| !code.is_empty())
+                .map(str::parse)
+                .collect();
             codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
         };
         let authentication = AuthSettings {
@@ -1416,7 +1417,7 @@ impl BrokerConfig {
                     .join(format!("dledger-{}", self.d_leger_self_id))
                     .to_string_lossy()
                     .into_owned(),
-                folder => folder.to_owned(),
+                directory => directory.to_owned(),
             };
             tracing::debug!(group = group.group, "a member of a group");
         }
@@ -1623,9 +1624,9 @@ pub struct BrokerSettings {
     pub raw: BrokerConfig,
     /// The dledger group, if the broker is a member of one.
     pub dledger: Option<DLedgerConfig>,
-    /// Folder of the store.
+    /// Directory of the store.
     pub root: PathBuf,
-    /// Folder of the log, if it is not in the root folder.
+    /// Directory of the log, if it is not in the root directory.
     pub commit_log_path: Option<PathBuf>,
     /// The address on which the broker listens.
     pub bind_address: IpAddr,
@@ -1671,14 +1672,14 @@ pub struct AuthSettings {
 }
 
 impl BrokerSettings {
-    /// Folder of the files with accounts.
+    /// Directory of the files with accounts.
     pub fn acl_dir(&self) -> PathBuf {
         let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
         match (&*self.raw.acl_config_path, home, &self.config_path) {
             ("", Some(home), _) => Path::new(&home).join("conf"),
             ("", None, Some(file)) => file.parent().unwrap_or(Path::new("")).to_owned(),
             ("", None, None) => PathBuf::from("conf"),
-            (folder, ..) => folder.into(),
+            (directory, ..) => directory.into(),
         }
     }
 
@@ -1779,7 +1780,7 @@ impl BrokerSettings {
         }
     }
 
-    /// Folder of the log.
+    /// Directory of the log.
     pub fn commit_log_dir(&self) -> PathBuf {
         self.commit_log_path
             .clone()
@@ -1789,11 +1790,9 @@ impl BrokerSettings {
 
 /// Parses hours of the day such as `04;16`.
 pub fn parse_delete_when(text: &str) -> Option<Vec<u8>> {
-    let hours = text
-        .split(';')
+    text.split(';')
         .map(str::trim)
-        .filter(|hour| !hour.is_empty());
-    hours
+        .filter(|hour| !hour.is_empty())
         .map(|hour| hour.parse().ok().filter(|hour| *hour < 24))
         .collect()
 }
@@ -1937,9 +1936,9 @@ mod tests {
 
     #[test]
     fn files_as_users_have_them_are_applied_whole() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/conf");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/conf");
         let mut seen = 0;
-        for entry in std::fs::read_dir(folder).unwrap() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let mut config = BrokerConfig::default();
             let warnings = config
@@ -2039,7 +2038,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_the_original_cannot_read_leaves_the_default_as_there() {
+    fn a_number_that_upstream_cannot_read_leaves_the_default_as_there() {
         for value in [
             "1024*1024*1024",
             "1G",

@@ -42,11 +42,14 @@ impl LatencyHistogram {
 
     /// Number of values above `from` and at most `to` microseconds. Both must be bounds of buckets.
     pub fn count_between(&self, from: u64, to: u64) -> u64 {
-        let bounds = LATENCY_BOUNDS_US.iter().copied().chain([u64::MAX]);
-        let inside = bounds
+        LATENCY_BOUNDS_US
+            .iter()
+            .copied()
+            .chain([u64::MAX])
             .zip(&self.buckets)
-            .filter(|(bound, _)| *bound > from && *bound <= to);
-        inside.map(|(_, count)| count.load(Ordering::Relaxed)).sum()
+            .filter(|(bound, _)| *bound > from && *bound <= to)
+            .map(|(_, count)| count.load(Ordering::Relaxed))
+            .sum()
     }
 
     /// An upper bound, in milliseconds, for the given share of all values; 0 without values.
@@ -74,7 +77,7 @@ impl LatencyHistogram {
 /// Counters that only `/metrics` shows.
 #[derive(Debug, Default)]
 pub struct BrokerMetrics {
-    /// Time from reading a send to its answer.
+    /// Time from reading a send to its response.
     pub put_latency: LatencyHistogram,
     /// Transactions that were committed.
     pub committed: AtomicU64,

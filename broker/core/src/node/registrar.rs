@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use protocol::body::TopicConfig;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Longest delay of an answer that waits for the registration of a new topic.
+/// Longest delay of a response that waits for the registration of a new topic.
 const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the registration thread.

@@ -306,7 +306,7 @@ impl BrokerStatsManager {
         self.totals.put_failed.fetch_add(1, Relaxed);
     }
 
-    /// Counts the messages in an answer to a pull.
+    /// Counts the messages in a response to a pull.
     pub fn get(&self, group: &GroupStats, messages: u64, bytes: u64) {
         group.get_nums.add(messages, 1);
         group.get_size.add(bytes, 1);
@@ -343,7 +343,7 @@ impl BrokerStatsManager {
             .map_or(0.0, |item| item.tps())
     }
 
-    /// The answer to 315; `None` if there is no such item.
+    /// The response to 315; `None` if there is no such item.
     pub fn data(&self, name: &str, key: &str) -> Option<BrokerStatsData> {
         self.existing(name, key).map(|item| item.data())
     }

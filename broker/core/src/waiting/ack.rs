@@ -1,8 +1,8 @@
-//! Answers to sends that have to wait for the log. Each answer is queued with the position at which its message ends,
-//! and is sent when the watermark of its level has passed this position. A connection is woken once for all its answers
+//! Responses to sends that have to wait for the log. Each response is queued with the position at which its message ends,
+//! and is sent when the watermark of its level has passed this position. A connection is woken once for all its responses
 //! that are ready.
 //!
-//! For the reason why no answer is forgotten see [`store::WatermarkWaiters`].
+//! For the reason why no response is forgotten see [`store::WatermarkWaiters`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -66,7 +66,7 @@ impl AckLevel {
     }
 }
 
-/// The content of an answer, besides its response code.
+/// The content of a response, besides its response code.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AckPayload {
     /// The message id and queue offset of one message.
@@ -117,14 +117,14 @@ impl AckNotifier {
     }
 }
 
-/// The waiting answer to a send.
+/// The waiting response to a send.
 #[derive(Debug)]
 pub struct SendAck {
     /// The opaque of the request.
     pub opaque: i32,
     /// The header format of the request.
     pub serialize_type: SerializeType,
-    /// The code of the answer if nothing fails: success, or that there is no slave.
+    /// The code of the response if nothing fails: success, or that there is no slave.
     pub code: i32,
     /// Queue of the message.
     pub queue_id: i32,
@@ -132,11 +132,11 @@ pub struct SendAck {
     pub queue_offset: i64,
     /// Position of the (first) message in the log.
     pub phy_offset: u64,
-    /// The content of the answer.
+    /// The content of the response.
     pub said: AckPayload,
     /// End of the last message in the log.
     pub end: u64,
-    /// Bytes of the request, which count as in flight until the answer is sent.
+    /// Bytes of the request, which count as in flight until the response is sent.
     pub bytes: usize,
     /// When the request was read.
     pub started: Instant,
@@ -144,12 +144,12 @@ pub struct SendAck {
     pub era: u64,
 }
 
-/// The answer to a send, and the level for which it must wait.
+/// The response to a send, and the level for which it must wait.
 #[derive(Debug)]
 pub struct PendingAck {
     /// The level for which it must wait.
     pub level: AckLevel,
-    /// The answer.
+    /// The response.
     pub answer: SendAck,
 }
 
@@ -199,11 +199,11 @@ impl SendResponseEncoder {
         }
     }
 
-    /// Appends the answer with this code and remark.
+    /// Appends the response with this code and remark.
     pub fn write(
         &self,
         out: &mut BytesMut,
-        answer: &SendAck,
+        response: &SendAck,
         code: i32,
         remark: Option<&str>,
         ids: &mut String,
@@ -213,8 +213,8 @@ impl SendResponseEncoder {
             _ => remark,
         };
         let usual = code == response_code::SUCCESS
-            && answer.serialize_type == SerializeType::Json
-            && answer.said == AckPayload::Message
+            && response.serialize_type == SerializeType::Json
+            && response.said == AckPayload::Message
             && remark.is_none();
         if usual {
             let SendAck {
@@ -223,12 +223,12 @@ impl SendResponseEncoder {
                 queue_id,
                 queue_offset,
                 ..
-            } = *answer;
+            } = *response;
             return self
                 .usual
                 .encode(out, opaque, phy_offset, queue_id, queue_offset);
         }
-        match &answer.said {
+        match &response.said {
             AckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
             }
@@ -236,9 +236,9 @@ impl SendResponseEncoder {
             _ => {}
         }
         ids.clear();
-        self.push_id(ids, answer.phy_offset);
+        self.push_id(ids, response.phy_offset);
         let (mut transaction_id, mut recall_handle) = (None, None);
-        match &answer.said {
+        match &response.said {
             AckPayload::Message => {}
             AckPayload::Batch(more) => {
                 for offset in more {
@@ -250,8 +250,8 @@ impl SendResponseEncoder {
             AckPayload::Waiting(handle) => recall_handle = Some(&**handle),
             AckPayload::Done | AckPayload::Frame(_) | AckPayload::Told(_) => {
                 let ended = RemotingCommand {
-                    opaque: answer.opaque,
-                    serialize_type: answer.serialize_type,
+                    opaque: response.opaque,
+                    serialize_type: response.serialize_type,
                     remark: remark.map(str::to_owned),
                     ..RemotingCommand::response(code)
                 };
@@ -261,13 +261,13 @@ impl SendResponseEncoder {
         encode_send_response(
             out,
             &SendResponse {
-                opaque: answer.opaque,
-                serialize_type: answer.serialize_type,
+                opaque: response.opaque,
+                serialize_type: response.serialize_type,
                 code,
                 remark,
                 msg_id: ids,
-                queue_id: answer.queue_id,
-                queue_offset: answer.queue_offset,
+                queue_id: response.queue_id,
+                queue_offset: response.queue_offset,
                 transaction_id,
                 recall_handle,
                 region: &self.region,
@@ -277,7 +277,7 @@ impl SendResponseEncoder {
     }
 }
 
-/// All waiting answers.
+/// All waiting responses.
 #[derive(Debug)]
 pub struct AckTable {
     confirmed: WatermarkWaiters<QueuedAck>,
@@ -308,7 +308,7 @@ impl AckTable {
         }
     }
 
-    /// The current writer of answers.
+    /// The current writer of responses.
     pub fn writer(&self) -> arc_swap::Guard<Arc<SendResponseEncoder>> {
         self.writer.load()
     }
@@ -323,13 +323,16 @@ impl AckTable {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Number of waiting answers.
+    /// Number of waiting responses.
     pub fn waiting(&self) -> usize {
-        let levels = AckLevel::LOCAL.into_iter().chain(AckLevel::REPLICATED);
-        levels.map(|level| self.queue(level).len()).sum()
+        AckLevel::LOCAL
+            .into_iter()
+            .chain(AckLevel::REPLICATED)
+            .map(|level| self.queue(level).len())
+            .sum()
     }
 
-    /// Queues the answer until the watermark of its level, which `reached` returns, has passed its end. Returns the
+    /// Queues the response until the watermark of its level, which `reached` returns, has passed its end. Returns the
     /// answer if that is already so.
     pub fn wait(
         &self,
@@ -346,12 +349,15 @@ impl AckTable {
             connection: Arc::clone(connection),
             answer,
         };
-        // This is counted first, because another thread may send the answer at any time.
+        // This is counted first, because another thread may send the response at any time.
         self.bytes.fetch_add(count(bytes), Ordering::Relaxed);
         connection.begin_waiting(bytes);
-        let current = || match self.epoch() == era {
-            true => reached(),
-            false => u64::MAX,
+        let current = || {
+            if self.epoch() == era {
+                reached()
+            } else {
+                u64::MAX
+            }
         };
         let back = self.queue(level).wait(end, waiting, current)?;
         self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
@@ -359,7 +365,7 @@ impl AckTable {
         Some(self.check_epoch(back.answer))
     }
 
-    /// Sends every answer whose position is reached.
+    /// Sends every response whose position is reached.
     pub fn release(&self, marks: &Watermarks, replicated: u64) {
         for level in AckLevel::LOCAL {
             self.release_queue(level, level.reached(marks, replicated));
@@ -395,14 +401,14 @@ impl AckTable {
     }
 
     /// Answers all waiting sends with "outcome unknown", because the group's log may lose their messages. Sends that
-    /// were appended but are not queued yet get the same answer. Call this before other messages can take their place
+    /// were appended but are not queued yet get the same response. Call this before other messages can take their place
     /// in the log.
     pub fn begin_epoch(&self) {
         self.era.fetch_add(1, Ordering::AcqRel);
         self.fail_all(COMMIT_UNKNOWN_REMARK);
     }
 
-    /// Returns the answer, or "outcome unknown" if the era has changed.
+    /// Returns the response, or "outcome unknown" if the era has changed.
     pub fn check_epoch(&self, answer: SendAck) -> SendAck {
         if answer.era == self.epoch() {
             return answer;
@@ -449,7 +455,7 @@ impl AckTable {
         }
     }
 
-    /// Sends the answers of sends that were read before this time and are delayed only because the disk is slow. They
+    /// Sends the responses of sends that were read before this time and are delayed only because the disk is slow. They
     /// promise no flush.
     pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
         for (level, reached) in [
@@ -564,18 +570,18 @@ mod tests {
         }
     }
 
-    /// The `(opaque, code)` of the answers that a connection was sent, in order.
+    /// The `(opaque, code)` of the responses that a connection was sent, in order.
     fn sent(connection: &Connection) -> Vec<(i32, i32)> {
         let frames = connection.take_sent();
         let mut rest = &frames[..];
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some((length, after)) = rest.split_first_chunk::<4>() {
             let (frame, next) = after.split_at(u32::from_be_bytes(*length) as usize);
             let command = RemotingCommand::decode(frame).unwrap();
-            answers.push((command.opaque, command.code));
+            responses.push((command.opaque, command.code));
             rest = next;
         }
-        answers
+        responses
     }
 
     #[test]

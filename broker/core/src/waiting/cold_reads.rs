@@ -126,7 +126,7 @@ impl ColdReadLimiter {
         self.table.lock().thresholds.remove(group);
     }
 
-    /// The answer to 2003.
+    /// The response to 2003.
     pub fn encode(&self, limits: ColdReadLimits, now: Duration) -> String {
         let mut table = self.table.lock();
         table.roll_period(now);

@@ -145,8 +145,11 @@ impl<'a> DueMessage<'a> {
     fn put<'b>(&'b self, queue: &'b Arc<ConsumeQueue>) -> PutMessage<'b> {
         let record = &self.record;
         let text = |name| {
-            let value = record.property(name).map(std::str::from_utf8);
-            value.and_then(Result::ok).unwrap_or_default()
+            record
+                .property(name)
+                .map(std::str::from_utf8)
+                .and_then(Result::ok)
+                .unwrap_or_default()
         };
         PutMessage {
             queue,
@@ -257,12 +260,15 @@ impl DueMessageDeliverer {
         properties: Cow<'a, [u8]>,
     ) -> Option<DueMessage<'a>> {
         let text = |name| {
-            let value = record.property(name).map(std::str::from_utf8);
-            value.and_then(Result::ok).unwrap_or_default()
+            record
+                .property(name)
+                .map(std::str::from_utf8)
+                .and_then(Result::ok)
+                .unwrap_or_default()
         };
         let topic = text(property::REAL_TOPIC);
         let queue_id = text(property::REAL_QID).parse().unwrap_or(0).max(0);
-        // The topic's name is used for a folder, so it is checked again here.
+        // The topic's name is used for a directory, so it is checked again here.
         // Upstream drops delayed half messages, too (`messageTimeup`).
         if topic == TRANS_HALF_TOPIC || validate_name(topic).is_err() {
             tracing::error!(topic, "a delayed message has no topic to go to; dropped");

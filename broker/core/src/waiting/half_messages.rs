@@ -267,9 +267,10 @@ impl HalfMessageTable {
     /// Notes that a slave has sent the open messages of this range to another master.
     pub fn record_escaped(&self, range: Range<i64>) {
         let mut known = self.elsewhere.lock();
-        *known = match known.is_empty() {
-            true => range,
-            false => known.start.min(range.start)..known.end.max(range.end),
+        *known = if known.is_empty() {
+            range
+        } else {
+            known.start.min(range.start)..known.end.max(range.end)
         };
     }
 

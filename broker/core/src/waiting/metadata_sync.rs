@@ -21,7 +21,7 @@ pub struct MetadataSyncState {
     pub unknown: Mutex<HashSet<Box<str>>>,
     /// Notifies that there may be unknown topics.
     pub wanted: Notify,
-    /// The connection of the master's last answer.
+    /// The connection of the master's last response.
     connection: Mutex<Option<Arc<Connection>>>,
     answers: AtomicBool,
     /// When all tables were last copied, in ms since 1970; 0 for never.

@@ -271,7 +271,7 @@ impl ScheduleMessageService {
         &self.levels
     }
 
-    /// The answer to GET_ALL_DELAY_OFFSET (45), and the content of the file.
+    /// The response to GET_ALL_DELAY_OFFSET (45), and the content of the file.
     pub fn encode_for_slaves(&self) -> String {
         let mut delivered = self.delivered.lock();
         delivered.mark_visible(self.store.confirm_offset());

@@ -67,7 +67,7 @@ pub struct TimerMessageService {
     delivery: DueMessageDeliverer,
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
-    /// The progress that is visible to consumers: the answer to request 60.
+    /// The progress that is visible to consumers: the response to request 60.
     progress: Mutex<TimerProgress>,
     signal: Mutex<TimerSignal>,
     changed: Condvar,
@@ -100,7 +100,7 @@ struct TimerTopicEnd {
     phy_offset: u64,
 }
 
-/// The progress of another member of the group, from its answer to request 60.
+/// The progress of another member of the group, from its response to request 60.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTimerProgress {
     pub progress: TimerProgress,
@@ -114,8 +114,8 @@ pub struct PeerTimerProgress {
 
 impl PeerTimerProgress {
     /// Our brokers append their exact progress to upstream's fields. `end` is used for other brokers.
-    pub fn decode(answer: &[u8], end: u64, from_master: bool) -> Option<Self> {
-        let own = answer.get(TimerCheckpoint::LEN..).unwrap_or_default();
+    pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
+        let own = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
         if let Some((progress, end)) = own.split_last_chunk::<8>()
             && progress.len() == TimerProgress::LEN
         {
@@ -125,7 +125,7 @@ impl PeerTimerProgress {
                 from_master,
             });
         }
-        let checkpoint = TimerCheckpoint::decode(answer)?;
+        let checkpoint = TimerCheckpoint::decode(response)?;
         let progress = TimerProgress {
             read_time_ms: checkpoint.read_time_ms,
             delivered_below: 0,
@@ -289,7 +289,7 @@ impl TimerMessageService {
         false
     }
 
-    /// The answer to request 60. The part behind the checkpoint is for our own brokers.
+    /// The response to request 60. The part behind the checkpoint is for our own brokers.
     pub fn encode_for_slaves(&self) -> Option<Vec<u8>> {
         if !self.settings.enabled {
             return None;
@@ -347,7 +347,7 @@ impl TimerMessageService {
         Some(counts.filter(|(_, count)| *count > 0).collect())
     }
 
-    /// The answer to request 61.
+    /// The response to request 61.
     pub fn encode_metrics<'a>(&self, topics: impl Iterator<Item = &'a str>) -> Option<String> {
         let waiting = self.waiting(topics)?;
         let now = self.clock.now_ms();
@@ -450,7 +450,7 @@ impl TimerMessageService {
                 if !units.is_empty() {
                     tracing::info!(
                         messages = units.len(),
-                        "timer messages of the original are taken over"
+                        "timer messages of upstream are taken over"
                     );
                 }
                 // Upstream's `TimerMessageStore.recover` uses the lower of the two offsets, too.
@@ -967,7 +967,7 @@ impl TimerMessageService {
             self.write_for_upstream(&mut work, &settled)
                 .map_err(|error| {
                     DeliveryError::Later(format!(
-                        "the files of the original's timer wheel cannot be written: {error}"
+                        "the files of upstream's timer wheel cannot be written: {error}"
                     ))
                 })?;
         }
@@ -1030,8 +1030,9 @@ fn place(unit: &TimerUnit) -> (u64, u32) {
 
 fn roll_times(properties: &[u8]) -> i64 {
     let times = find_property(properties, TIMER_ROLL_TIMES);
-    let times = times.and_then(|times| std::str::from_utf8(times).ok()?.parse().ok());
-    times.unwrap_or(0)
+    times
+        .and_then(|times| std::str::from_utf8(times).ok()?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Messages that are due at the same time, in the order in which they were sent.

@@ -40,7 +40,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             && self
                 .read
                 .is_some_and(|(_, term)| term == self.raw.raft.term);
-        // The question is not repeated with each heartbeat, because the leader needs a round of heartbeats for its
+        // The request is not repeated with each heartbeat, because the leader needs a round of heartbeats for its
         // answer.
         if self.sound() || answered || self.ticks < self.asked_at + HEARTBEAT_TICKS as u64 {
             return;
@@ -136,11 +136,11 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 index
             }
         };
-        let mut answer = PeerMessage::new(PeerMessageType::RejoinResponse, self.id, m.from);
-        answer.term = self.raw.raft.term;
-        answer.index = index;
-        answer.context = m.context.clone();
-        self.send(answer);
+        let mut response = PeerMessage::new(PeerMessageType::RejoinResponse, self.id, m.from);
+        response.term = self.raw.raft.term;
+        response.index = index;
+        response.context = m.context.clone();
+        self.send(response);
         Ok(())
     }
 

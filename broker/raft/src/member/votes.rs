@@ -79,7 +79,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             }
         };
         if !current || !raft.prs().conf().voters().contains(m.from) {
-            // Such an answer could matter only by a newer term, and a granted vote never has one that was not asked
+            // Such a response could matter only by a newer term, and a granted vote never has one that was not asked
             // for.
             return Ok(());
         }

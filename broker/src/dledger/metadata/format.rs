@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config_file;
 
-/// Content of the file `tables` in the folder of the log. It is written after the files with the topics, groups
+/// Content of the file `tables` in the directory of the log. It is written after the files with the topics, groups
 /// and users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,13 +29,13 @@ pub struct MetadataCheckpoint {
 }
 
 impl MetadataCheckpoint {
-    pub(super) fn path(folder: &Path) -> PathBuf {
-        folder.join("tables")
+    pub(super) fn path(directory: &Path) -> PathBuf {
+        directory.join("tables")
     }
 
-    /// Reads the file in the folder of the log; `None` without a file.
-    pub fn load(folder: &Path) -> Result<Option<Self>, config_file::ConfigFileError> {
-        config_file::read(&Self::path(folder))
+    /// Reads the file in the directory of the log; `None` without a file.
+    pub fn load(directory: &Path) -> Result<Option<Self>, config_file::ConfigFileError> {
+        config_file::read(&Self::path(directory))
     }
 
     /// The first entry that retention must keep. A restart reads the entries behind `index`, and a new member needs the
@@ -51,8 +51,8 @@ impl MetadataCheckpoint {
 /// The files of the tables.
 #[derive(Clone, Debug)]
 pub struct MetadataFiles {
-    /// The folder of the log, with [`MetadataCheckpoint`].
-    pub folder: PathBuf,
+    /// The directory of the log, with [`MetadataCheckpoint`].
+    pub directory: PathBuf,
     /// `topics.json`.
     pub topics: PathBuf,
     /// `subscriptionGroup.json`.

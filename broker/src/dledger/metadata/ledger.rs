@@ -250,8 +250,9 @@ impl MetadataLedger {
     /// deleted.
     pub fn conflict(&self, changes: &MetadataChanges) -> Option<&'static str> {
         let goes = |name: &String| {
-            let mut proposed = self.proposed.iter();
-            proposed.any(|p| p.changes.deleted_topics.contains(name))
+            self.proposed
+                .iter()
+                .any(|p| p.changes.deleted_topics.contains(name))
         };
         let comes = changes.topics.iter().any(|t| goes(&t.topic_name));
         comes.then_some("the topic is being deleted")
@@ -324,19 +325,29 @@ impl MetadataLedger {
             if changes.whole && !self.complete {
                 return MetadataChanges::default();
             }
-            let topics = changes.topics.iter().map(|t| &t.topic_name);
-            let topics = topics.chain(&changes.deleted_topics);
+            let topics = changes
+                .topics
+                .iter()
+                .map(|t| &t.topic_name)
+                .chain(&changes.deleted_topics);
             touched.extend(topics.cloned().map(MetadataKey::Topic));
-            let groups = changes.groups.iter().map(|g| &g.config.group_name);
-            let groups = groups.chain(changes.deleted_groups.iter().map(|g| &g.name));
+            let groups = changes
+                .groups
+                .iter()
+                .map(|g| &g.config.group_name)
+                .chain(changes.deleted_groups.iter().map(|g| &g.name));
             touched.extend(groups.cloned().map(MetadataKey::Group));
-            let users = changes.users.iter().map(|u| &u.username);
-            let users = users.chain(&changes.deleted_users);
+            let users = changes
+                .users
+                .iter()
+                .map(|u| &u.username)
+                .chain(&changes.deleted_users);
             touched.extend(users.cloned().map(MetadataKey::User));
         }
-        let (index, limit) = match self.complete {
-            true => (index, limit),
-            false => (1, u64::MAX),
+        let (index, limit) = if self.complete {
+            (index, limit)
+        } else {
+            (1, u64::MAX)
         };
         let mut due = MetadataChanges {
             whole: !self.complete,

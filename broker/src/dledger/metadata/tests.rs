@@ -216,7 +216,7 @@ fn files_that_are_not_those_that_were_saved_are_not_believed() {
 fn files_fit_as_they_were_before_or_after_a_save_and_not_when_one_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let files = MetadataFiles {
-        folder: dir.path().to_owned(),
+        directory: dir.path().to_owned(),
         topics: dir.path().join("topics.json"),
         groups: dir.path().join("groups.json"),
         users: dir.path().join("users.json"),
@@ -240,9 +240,10 @@ struct LimitedLeaderLog(u64);
 
 impl store::FrameAppendHook for LimitedLeaderLog {
     fn stamp(&self, entry: store::EntryId, _: u32, _: u64, _: u32) -> Result<(), PutError> {
-        match entry.index <= self.0 {
-            true => Ok(()),
-            false => Err(PutError::Busy("enough")),
+        if entry.index <= self.0 {
+            Ok(())
+        } else {
+            Err(PutError::Busy("enough"))
         }
     }
 }
@@ -257,7 +258,7 @@ fn tables_of_a_leader(dir: &Path, takes: u64) -> Arc<ReplicatedMetadata> {
     store.set_frame_append_hook(Arc::new(LimitedLeaderLog(takes)));
     store.open_gate(1).unwrap();
     let files = MetadataFiles {
-        folder: dir.join("log"),
+        directory: dir.join("log"),
         topics: dir.join("topics.json"),
         groups: dir.join("groups.json"),
         users: dir.join("users.json"),

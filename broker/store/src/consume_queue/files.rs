@@ -216,7 +216,7 @@ impl ConsumeQueueStore {
             None
         } else {
             match File::open(&self.root) {
-                Ok(folder) => self.disk.sync_file_system(&folder),
+                Ok(directory) => self.disk.sync_file_system(&directory),
                 Err(e) => Some(Err(e)),
             }
         };

@@ -68,9 +68,10 @@ impl ConsumeQueue {
     }
 
     pub(super) fn mark(&self, mark: u8, is_set: bool) {
-        match is_set {
-            true => self.marks.fetch_or(mark, Ordering::Relaxed),
-            false => self.marks.fetch_and(!mark, Ordering::Relaxed),
+        if is_set {
+            self.marks.fetch_or(mark, Ordering::Relaxed)
+        } else {
+            self.marks.fetch_and(!mark, Ordering::Relaxed)
         };
     }
 

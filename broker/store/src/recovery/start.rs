@@ -78,9 +78,10 @@ impl RecoveryInputs {
     /// Moves a start into the log. If log files were removed, reading starts at the beginning, where a record is certain
     /// to start.
     pub(super) fn clamp_to_log(&self, start: u64) -> u64 {
-        match start > self.last_end {
-            true => self.min,
-            false => start.max(self.min),
+        if start > self.last_end {
+            self.min
+        } else {
+            start.max(self.min)
         }
     }
 }

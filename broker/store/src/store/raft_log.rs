@@ -35,8 +35,10 @@ impl MessageStore {
     /// moment, also while retention deletes a file: another member that begins its log there would otherwise wait for
     /// entries at positions that do not exist.
     pub fn log_start(&self) -> (EntryId, u64) {
-        let start = self.frames.as_ref().map(FrameTable::start);
-        start.unwrap_or_else(|| (EntryId::default(), self.log.min()))
+        self.frames
+            .as_ref()
+            .map(FrameTable::start)
+            .unwrap_or_else(|| (EntryId::default(), self.log.min()))
     }
 
     /// Returns the frame of an entry, or `None` if the entry is not in the log.

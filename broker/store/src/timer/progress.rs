@@ -77,16 +77,17 @@ impl TimerProgressFiles {
         std::fs::create_dir_all(dir)?;
         let path = dir.join("newest");
         let synced = dir.join("synced");
-        let bytes = match power_lost {
-            true => SlotFile::read(&synced).or_else(|e| match e.kind() {
+        let bytes = if power_lost {
+            SlotFile::read(&synced).or_else(|e| match e.kind() {
                 io::ErrorKind::InvalidData => Ok(None),
                 _ => Err(e),
-            })?,
-            false => match std::fs::read(&path) {
+            })?
+        } else {
+            match std::fs::read(&path) {
                 Ok(bytes) => Some(bytes),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => None,
                 Err(e) => return Err(e),
-            },
+            }
         };
         let seen = checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
         let known = bytes

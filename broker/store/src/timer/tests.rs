@@ -109,9 +109,9 @@ proptest! {
         }
     }
 
-    /// What is written for the original is read back whole; what is due beyond its window lies in an earlier slot.
+    /// What is written for upstream is read back whole; what is due beyond its window lies in an earlier slot.
     #[test]
-    fn the_files_of_the_original_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60)) {
+    fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60)) {
         let dir = tempfile::tempdir().unwrap();
         let now = 1_797_550_900_000;
         let mut index = TimerIndex::open(timer_dir(dir.path()), now).unwrap();
@@ -166,7 +166,7 @@ fn messages_that_wait_are_counted_by_topic_and_those_taken_back_are_not() {
 }
 
 #[test]
-fn progress_is_believed_until_the_original_had_the_store() {
+fn progress_is_believed_until_upstream_had_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
         TimerProgressFiles::open(dir.path(), power_lost, checkpoint).unwrap()

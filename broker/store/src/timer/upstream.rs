@@ -35,7 +35,7 @@ const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
 
-/// The content of `config/timercheck` and of the answer to GET_TIMER_CHECK_POINT (60).
+/// The content of `config/timercheck` and of the response to GET_TIMER_CHECK_POINT (60).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimerCheckpoint {
     /// Messages due before this time, in ms, were delivered.
@@ -174,9 +174,10 @@ impl UpstreamTimerFiles {
                 phy_offset: unit.phy_offset,
                 size: unit.size,
                 topic_hash: unit.topic_hash,
-                kind: match unit.is_delete {
-                    true => TimerRecordKind::Delete,
-                    false => TimerRecordKind::Message,
+                kind: if unit.is_delete {
+                    TimerRecordKind::Delete
+                } else {
+                    TimerRecordKind::Message
                 },
             });
         })?;

@@ -276,7 +276,7 @@ fn a_wake_up_before_the_sleep_counts() {
     });
 }
 
-/// Each answer waits for the end position of its message. The writer raises the watermark and then releases the
+/// Each response waits for the end position of its message. The writer raises the watermark and then releases the
 /// answers.
 #[test]
 fn every_answer_is_given_once() {
@@ -291,25 +291,26 @@ fn every_answer_is_given_once() {
             written: AtomicU64::new(0),
             given: AtomicU64::new(0),
         });
-        // The answers are different digits of the sum, so a missing or repeated answer is visible.
-        let give =
-            |shared: &SharedModelState, answer| shared.given.fetch_add(answer, Ordering::AcqRel);
+        // The responses are different digits of the sum, so a missing or repeated response is visible.
+        let give = |shared: &SharedModelState, response| {
+            shared.given.fetch_add(response, Ordering::AcqRel)
+        };
         let senders: Vec<_> = [(2, 1), (1, 10)]
             .into_iter()
-            .map(|(end, answer)| {
+            .map(|(end, response)| {
                 let shared = shared.clone();
                 thread::spawn(move || {
                     let reached = || shared.written.load(Ordering::Acquire);
-                    if let Some(answer) = shared.waiters.wait(end, answer, reached) {
-                        give(&shared, answer);
+                    if let Some(response) = shared.waiters.wait(end, response, reached) {
+                        give(&shared, response);
                     }
                 })
             })
             .collect();
         for end in 1..=2 {
             shared.written.store(end, Ordering::Release);
-            for answer in shared.waiters.release(end) {
-                give(&shared, answer);
+            for response in shared.waiters.release(end) {
+                give(&shared, response);
             }
         }
         for sender in senders {
@@ -320,7 +321,7 @@ fn every_answer_is_given_once() {
     });
 }
 
-/// When the store fails, it first sets a flag and then fails all waiting answers. A sender first queues its answer and
+/// When the store fails, it first sets a flag and then fails all waiting responses. A sender first queues its response and
 /// then checks the flag.
 #[test]
 fn no_answer_waits_for_a_log_that_has_failed() {

@@ -73,7 +73,7 @@ fn a_topic_that_is_made_again_is_new_to_consumers_that_have_read_the_old_one() {
 }
 
 #[test]
-fn a_second_store_on_the_same_folder_is_refused() {
+fn a_second_store_on_the_same_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(small(dir.path()));
     assert!(matches!(
@@ -313,8 +313,10 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
     store.drive();
     let time = |path: &Path, at: usize| {
         let bytes = fs::read(path).unwrap_or_default();
-        let time = bytes.get(at..at + 8).map(|bytes| bytes.try_into().unwrap());
-        time.map_or(0, i64::from_be_bytes)
+        bytes
+            .get(at..at + 8)
+            .map(|bytes| bytes.try_into().unwrap())
+            .map_or(0, i64::from_be_bytes)
     };
     wait(|| {
         let mut files = fs::read_dir(dir.path().join("index")).into_iter().flatten();

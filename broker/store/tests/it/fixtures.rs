@@ -22,7 +22,7 @@ fn unpack(name: &str, to: &Path) -> (PathBuf, Value) {
     (to.join(name), serde_json::from_slice(&expect).unwrap())
 }
 
-/// Unpacks an archive and returns the folder that contains the archives.
+/// Unpacks an archive and returns the directory that contains the archives.
 fn extract(name: &str, to: &Path) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let status = Command::new("tar")

@@ -15,9 +15,10 @@ const BATCH: i64 = 50;
 fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     // Use memory if possible, because removing ten thousand files from a busy disk takes a minute.
     let shared = Path::new("/dev/shm");
-    let dir = match shared.is_dir() {
-        true => tempfile::tempdir_in(shared).unwrap(),
-        false => tempfile::tempdir().unwrap(),
+    let dir = if shared.is_dir() {
+        tempfile::tempdir_in(shared).unwrap()
+    } else {
+        tempfile::tempdir().unwrap()
     };
     let mut config = small(dir.path());
     config.segment_size = 64 << 20;
@@ -47,8 +48,8 @@ fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
     let began = Instant::now();
     let store = open(config);
     println!("opened in {:?}", began.elapsed());
-    let figures = store.stats();
-    assert_eq!(figures.queues, (TOPICS * QUEUES) as usize);
+    let stats = store.stats();
+    assert_eq!(stats.queues, (TOPICS * QUEUES) as usize);
     for n in 0..TOPICS * QUEUES {
         let max = store.max_offset(&format!("t{}", n / QUEUES), n % QUEUES);
         assert_eq!(max, ROUNDS * BATCH, "queue {n}");

@@ -54,7 +54,7 @@ fn offset_of_second(store: &MessageStore, second: usize) -> i64 {
     store.offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
 }
 
-/// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in the answers.
+/// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in the responses.
 fn consume(store: &MessageStore, mut offset: i64) -> Vec<usize> {
     let mut seen = Vec::new();
     while offset < store.max_offset("t", 0) {
@@ -125,9 +125,10 @@ fn log_files_that_are_missing_are_passed_over_whatever_else_is() {
         }
         for name in beside {
             let path = root.join(name);
-            let removed = match path.is_dir() {
-                true => fs::remove_dir_all(path),
-                false => fs::remove_file(path),
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
             };
             // If the store was killed, the file may not exist yet.
             assert!(removed.is_ok() || !clean, "{what}: {name}");
@@ -243,9 +244,10 @@ fn damage_within_a_log_file_takes_what_it_hit_and_no_more() {
         log(6).set_len(0).unwrap();
         for name in beside {
             let path = root.join(name);
-            match path.is_dir() {
-                true => fs::remove_dir_all(path).unwrap(),
-                false => fs::remove_file(path).unwrap(),
+            if path.is_dir() {
+                fs::remove_dir_all(path).unwrap()
+            } else {
+                fs::remove_file(path).unwrap()
             }
         }
         let is_lost = |from: u64, to: u64| {
@@ -288,7 +290,7 @@ fn consume_queues_come_back_whichever_of_their_files_is_missing() {
 fn files_of_others_are_left_alone() {
     let (dir, places) = filled(true);
     let root = dir.path();
-    for folder in [
+    for directory in [
         "",
         "commitlog",
         "consumequeue",
@@ -296,7 +298,7 @@ fn files_of_others_are_left_alone() {
         "consumequeue/t/0",
         "index",
     ] {
-        let folder = root.join(folder);
+        let directory = root.join(directory);
         for name in [
             ".DS_Store",
             "notes.txt~",
@@ -304,15 +306,18 @@ fn files_of_others_are_left_alone() {
             "4913",
             "x.swp",
         ] {
-            fs::write(folder.join(name), "not ours").unwrap();
+            fs::write(directory.join(name), "not ours").unwrap();
         }
-        fs::create_dir(folder.join("lost+found")).unwrap();
+        fs::create_dir(directory.join("lost+found")).unwrap();
     }
     check(root, &places, |_, _| false, "with unrelated files");
     let store = reopen(root);
     assert_eq!(Vec::from_iter(store.queues().into_keys()), ["t"]);
-    for folder in ["commitlog", "consumequeue/t/0", "index"] {
-        assert!(root.join(folder).join(".DS_Store").exists(), "{folder}");
+    for directory in ["commitlog", "consumequeue/t/0", "index"] {
+        assert!(
+            root.join(directory).join(".DS_Store").exists(),
+            "{directory}"
+        );
     }
 }
 
@@ -350,13 +355,13 @@ fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let mut config = small(dir.path());
-        let folder = dir.path().join("dledger-n0");
-        config.commit_log_path = Some(folder.clone());
+        let directory = dir.path().join("dledger-n0");
+        config.commit_log_path = Some(directory.clone());
         config.frames = Some(store::RaftLogConfig::default());
-        fs::create_dir_all(&folder).unwrap();
+        fs::create_dir_all(&directory).unwrap();
         for (nth, length) in [(0, Some(SEGMENT)), (1, second), (2, Some(SEGMENT))] {
             if let Some(length) = length {
-                let file = folder.join(format!("{:020}", nth * SEGMENT));
+                let file = directory.join(format!("{:020}", nth * SEGMENT));
                 fs::write(file, vec![0; length as usize]).unwrap();
             }
         }

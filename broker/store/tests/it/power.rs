@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(crate) struct TornDisk {
     pub(crate) fails: AtomicBool,
-    /// Inode numbers of files and folders that were synced individually.
+    /// Inode numbers of files and directories that were synced individually.
     synced: Mutex<HashSet<u64>>,
     files: Mutex<HashMap<u64, CachedFile>>,
 }
@@ -52,9 +52,10 @@ impl CachedFile {
 
 impl TornDisk {
     fn done(&self) -> io::Result<()> {
-        match self.fails.load(Ordering::SeqCst) {
-            true => Err(io::Error::from_raw_os_error(5)),
-            false => Ok(()),
+        if self.fails.load(Ordering::SeqCst) {
+            Err(io::Error::from_raw_os_error(5))
+        } else {
+            Ok(())
         }
     }
 
@@ -124,7 +125,7 @@ impl Disk for TornDisk {
         });
     }
 
-    fn sync_file_system(&self, _folder: &File) -> Option<io::Result<()>> {
+    fn sync_file_system(&self, _directory: &File) -> Option<io::Result<()>> {
         let mut files = self.files.lock();
         let fails = self.done().is_err();
         files.values_mut().for_each(|cached| cached.sync(fails));
@@ -171,7 +172,7 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
     drop(store);
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, config(dir.path()));
-    // With ASYNC_FLUSH, producers may have got an answer for data that is now lost, so this must count as a power loss.
+    // With ASYNC_FLUSH, producers may have got a response for data that is now lost, so this must count as a power loss.
     assert_eq!(store.last_shutdown(), LastShutdown::PowerLost);
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
     assert!(store.wait_flushed(torn.end, LIMIT));

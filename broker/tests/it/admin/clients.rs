@@ -74,9 +74,9 @@ async fn members_learn_of_each_other_and_of_a_lost_connection() {
 async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
     let rig = TestCluster::start_with(|config| config.auto_create_subscription_group = false).await;
     let body = r#"{"clientID":"c","consumerDataSet":[{"groupName":"G","consumeType":"SOMETHING_NEW","messageModel":"ELSE","consumeFromWhere":"NOWHERE","subscriptionDataSet":[{"topic":"T","subString":"*","newField":{}}],"unitMode":false}],"producerDataSet":null,"heartbeatFingerprint":7,"withoutSub":false,"more":[1]}"#;
-    let answer = rig.admin.with_body(code::HEART_BEAT, body).await;
+    let response = rig.admin.with_body(code::HEART_BEAT, body).await;
     assert_eq!(
-        (answer.code, answer.ext("IS_SUPPORT_HEART_BEAT_V2")),
+        (response.code, response.ext("IS_SUPPORT_HEART_BEAT_V2")),
         (0, None)
     );
     assert!(rig.broker.state.clients.consumers.group("G").is_none());
@@ -353,8 +353,13 @@ async fn the_cpp_clients_json_is_understood() {
     let client = rig.client();
     let heartbeat = r#"{"clientID":"c1","consumerDataSet":[{"consumeFromWhere":4,"consumeType":1,"groupName":"G","messageModel":1,
         "subscriptionDataSet":[{"subString":"*","subVersion":"1797537553252","topic":"%RETRY%G"},{"subString":"*","subVersion":"1797537553252","topic":"T"}]}]}"#;
-    let answer = client.with_body(code::HEART_BEAT, heartbeat).await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+    let response = client.with_body(code::HEART_BEAT, heartbeat).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
 
     let group = client
         .ok_json(

@@ -87,7 +87,7 @@ async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
             .unwrap()
             .starts_with(r#"{"counter":1,"#)
     );
-    let read = |name: &str| std::fs::read_to_string(rig.folder.path().join(name)).unwrap();
+    let read = |name: &str| std::fs::read_to_string(rig.directory.path().join(name)).unwrap();
     assert!(
         read("broker.conf").contains("maxMessageSize=65536")
             && read("broker.conf").contains("maxHashSlotNum=1234")
@@ -127,8 +127,13 @@ async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
 async fn keys_of_new_topics_and_of_every_message_count_at_once() {
     let rig = TestCluster::start().await;
     let set = async |text: &'static str| {
-        let answer = rig.admin.with_body(code::UPDATE_BROKER_CONFIG, text).await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = rig.admin.with_body(code::UPDATE_BROKER_CONFIG, text).await;
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     };
     let send = async |topic: &str| rig.admin.send(message(topic, 0, 9, "", b"x")).await;
 
@@ -140,9 +145,9 @@ async fn keys_of_new_topics_and_of_every_message_count_at_once() {
     assert_eq!(made.config.write_queue_nums, 3);
 
     set("regionId=north\ntraceOn=false\n").await;
-    let answer = send("Wanted").await;
-    assert_eq!(answer.ext("MSG_REGION"), Some("north"));
-    assert_eq!(answer.ext("TRACE_ON"), Some("false"));
+    let response = send("Wanted").await;
+    assert_eq!(response.ext("MSG_REGION"), Some("north"));
+    assert_eq!(response.ext("TRACE_ON"), Some("false"));
     let stored = rig.admin.until_pulled("G", "Wanted", 0, 1).await;
     let record = RecordView::parse(&stored).unwrap();
     assert_eq!(property(&record, "MSG_REGION").as_deref(), Some("north"));
@@ -332,10 +337,10 @@ async fn upkeep_and_what_slaves_ask_for() {
 async fn known_codes_that_are_not_served_say_so() {
     let rig = TestCluster::start().await;
     for (number, what) in NOT_SERVED.iter().chain(&[(9999, "nothing at all")]) {
-        let answer = rig.admin.call(*number, &[]).await;
+        let response = rig.admin.call(*number, &[]).await;
         let remark = format!(" request type {number} not supported");
         assert_eq!(
-            (answer.code, answer.remark.as_deref()),
+            (response.code, response.remark.as_deref()),
             (3, Some(remark.as_str())),
             "{what}"
         );
@@ -377,13 +382,13 @@ async fn every_code_is_answered_whatever_it_brings() {
             request(number, &[]).with_body("{\"offsetTable\":{{"),
             request(number, &NONSENSE).with_body(vec![0xFF; 300]),
         ] {
-            let answer = rig.admin.send(request).await;
-            assert!(answer.is_response(), "{number}");
+            let response = rig.admin.send(request).await;
+            assert!(response.is_response(), "{number}");
         }
     }
     // The broker still works.
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "x", "").await;
-    assert!(!rig.folder.path().join("etc").exists());
+    assert!(!rig.directory.path().join("etc").exists());
     rig.stop().await;
 }

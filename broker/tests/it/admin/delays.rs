@@ -99,8 +99,8 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
     rig.admin
         .produce("T", 0, "second", "DELAY\u{1}9\u{2}")
         .await;
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_in(folder, |config| {
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_in(directory, |config| {
         config.message_delay_level = "1s 2s".to_owned()
     })
     .await;

@@ -71,8 +71,8 @@ async fn send(client: &RecordingClient, body: &str) -> RemotingCommand {
     client.send(message_of(body.into())).await
 }
 
-fn bodies(answer: &RemotingCommand) -> Vec<String> {
-    let records = message::records(&answer.body);
+fn bodies(response: &RemotingCommand) -> Vec<String> {
+    let records = message::records(&response.body);
     records
         .map(|record| String::from_utf8_lossy(record.unwrap().body).into_owned())
         .collect()
@@ -85,9 +85,9 @@ async fn probe(port: i32, path: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: b\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 fn free_port() -> i32 {
@@ -119,18 +119,27 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     let pull_until = async |group: &str, reached: &dyn Fn(&RemotingCommand) -> bool| {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let answer = admin.pull(group, "T", 0, 0).await;
-            if reached(&answer) {
+            let response = admin.pull(group, "T", 0, 0).await;
+            if reached(&response) {
                 return;
             }
             assert!(Instant::now() < deadline, "{group} is never slowed down");
         }
     };
-    let count = |answer: &RemotingCommand| message::records(&answer.body).count();
-    pull_until("push", &|answer| answer.code == response_code::SYSTEM_BUSY).await;
+    let count = |response: &RemotingCommand| message::records(&response.body).count();
+    pull_until("push", &|response| {
+        response.code == response_code::SYSTEM_BUSY
+    })
+    .await;
     // A pull consumer waits for a second, and then gets a single message.
-    pull_until("pull", &|answer| answer.code == 0 && count(answer) > 1).await;
-    pull_until("pull", &|answer| answer.code == 0 && count(answer) == 1).await;
+    pull_until("pull", &|response| {
+        response.code == 0 && count(response) > 1
+    })
+    .await;
+    pull_until("pull", &|response| {
+        response.code == 0 && count(response) == 1
+    })
+    .await;
 
     let info = admin.ok_json(code::GET_COLD_DATA_FLOW_CTR_INFO, &[]).await;
     assert_eq!(info["cgColdReadThreshold"], 1);
@@ -140,8 +149,13 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
         .await;
     assert_eq!(set.code, response_code::SUCCESS);
     for _ in 0..3 {
-        let answer = admin.pull("push", "T", 0, 0).await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = admin.pull("push", "T", 0, 0).await;
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     }
     let wrong = admin
         .with_body(code::UPDATE_COLD_DATA_FLOW_CTR_CONFIG, "push=much\n")
@@ -150,7 +164,10 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     admin
         .with_body(code::REMOVE_COLD_DATA_FLOW_CTR_CONFIG, "push")
         .await;
-    pull_until("push", &|answer| answer.code == response_code::SYSTEM_BUSY).await;
+    pull_until("push", &|response| {
+        response.code == response_code::SYSTEM_BUSY
+    })
+    .await;
 
     let mode = |mode| [("READ_AHEAD_MODE", mode)];
     let set = admin.ok(code::SET_COMMITLOG_READ_MODE, &mode("1")).await;
@@ -193,10 +210,10 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
             assert_eq!(refused.code, response_code::SYSTEM_ERROR);
             disk.sync.store(0, Ordering::SeqCst);
         }
-        while let Some(answer) = waiting.join_next().await {
-            let answer = answer.unwrap();
-            let remark = answer.remark.unwrap_or_default();
-            assert_eq!(answer.code, response_code::SYSTEM_ERROR, "{remark}");
+        while let Some(response) = waiting.join_next().await {
+            let response = response.unwrap();
+            let remark = response.remark.unwrap_or_default();
+            assert_eq!(response.code, response_code::SYSTEM_ERROR, "{remark}");
             assert!(remark.contains("Input/output error"), "{remark}");
         }
         assert_eq!(rig.broker.state.acks.bytes_in_flight(), 0);
@@ -214,9 +231,12 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
             "{remark}"
         );
         for path in ["/readyz", "/livez"] {
-            let answer = probe(port, path).await;
-            assert!(answer.starts_with("HTTP/1.1 503"), "{path}: {answer}");
-            assert!(answer.contains("Input/output error"), "{path}: {answer}");
+            let response = probe(port, path).await;
+            assert!(response.starts_with("HTTP/1.1 503"), "{path}: {response}");
+            assert!(
+                response.contains("Input/output error"),
+                "{path}: {response}"
+            );
         }
         let metrics = probe(port, "/metrics").await;
         for (name, value) in [
@@ -295,32 +315,32 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
     .await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
     disk.sync.store(STALL, Ordering::SeqCst);
-    let answers = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
+    let responses = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
     let mut sends = tokio::task::JoinSet::new();
     let mut clients = Vec::new();
     let pile = |client: &Arc<RecordingClient>, sends: &mut tokio::task::JoinSet<()>| {
-        let answers = answers.clone();
+        let responses = responses.clone();
         let client = client.clone();
         sends.spawn(async move {
-            let answer = client.send(message_of(vec![b'x'; BODY])).await;
-            if answer.code == response_code::SUCCESS {
-                answers.0.fetch_add(1, Ordering::SeqCst);
+            let response = client.send(message_of(vec![b'x'; BODY])).await;
+            if response.code == response_code::SUCCESS {
+                responses.0.fetch_add(1, Ordering::SeqCst);
             } else {
-                let remark = answer.remark.as_deref();
+                let remark = response.remark.as_deref();
                 assert_eq!(
-                    (answer.code, remark),
+                    (response.code, remark),
                     (response_code::SYSTEM_BUSY, Some(OVER_THE_BOUND))
                 );
-                answers.1.fetch_add(1, Ordering::SeqCst);
+                responses.1.fetch_add(1, Ordering::SeqCst);
             }
         });
     };
-    let known = || rig.broker.state.acks.waiting() + answers.1.load(Ordering::SeqCst);
+    let known = || rig.broker.state.acks.waiting() + responses.1.load(Ordering::SeqCst);
     // One connection sends until it is refused. The next connection is accepted, because this limit is per connection.
     for connection in 0..3 {
         let client = Arc::new(rig.client());
-        let refused = answers.1.load(Ordering::SeqCst);
-        while answers.1.load(Ordering::SeqCst) == refused {
+        let refused = responses.1.load(Ordering::SeqCst);
+        while responses.1.load(Ordering::SeqCst) == refused {
             let before = known();
             pile(&client, &mut sends);
             until("it waits or is refused", || known() > before).await;
@@ -334,8 +354,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         );
     }
     // All connections together reach the common limit.
-    let refused = answers.1.load(Ordering::SeqCst);
-    while answers.1.load(Ordering::SeqCst) == refused {
+    let refused = responses.1.load(Ordering::SeqCst);
+    while responses.1.load(Ordering::SeqCst) == refused {
         let client = Arc::new(rig.client());
         let before = known();
         pile(&client, &mut sends);
@@ -350,7 +370,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         done.unwrap();
     }
     assert_eq!(
-        answers.0.load(Ordering::SeqCst),
+        responses.0.load(Ordering::SeqCst),
         waiting,
         "who was not refused is stored"
     );
@@ -417,10 +437,15 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
         "the cold readers still wait"
     );
     drop(release);
-    while let Some(answer) = cold.join_next().await {
-        let answer = answer.unwrap();
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-        assert!(!answer.body.is_empty());
+    while let Some(response) = cold.join_next().await {
+        let response = response.unwrap();
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
+        assert!(!response.body.is_empty());
     }
     rig.stop().await;
 }
@@ -429,10 +454,10 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
 async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     const MESSAGES: usize = 100;
     const HOUR: Duration = Duration::from_secs(3600);
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     // Half a day from now, so that it does not happen during the test.
     let delete_when = (u32::from(SystemClock.local_hour()) + 100 + 12) % 24;
-    let rig = TestCluster::start_ahead(folder, 100 * HOUR, |config| {
+    let rig = TestCluster::start_ahead(directory, 100 * HOUR, |config| {
         config.file_reserved_time = 99;
         config.delete_when = format!("{delete_when:02}");
         // Other files on this disk must not influence the test.
@@ -445,8 +470,8 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     }
     let queue = [("topic", "T"), ("queueId", "0")];
     let min = || async {
-        let answer = rig.admin.ok(code::GET_MIN_OFFSET, &queue).await;
-        answer.ext("offset").unwrap().parse::<i64>().unwrap()
+        let response = rig.admin.ok(code::GET_MIN_OFFSET, &queue).await;
+        response.ext("offset").unwrap().parse::<i64>().unwrap()
     };
     assert_eq!(min().await, 0);
     let earliest = rig.admin.ok(code::GET_EARLIEST_MSG_STORETIME, &queue).await;

@@ -70,12 +70,12 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
     rig.admin
         .ok(code::UPDATE_CONSUMER_OFFSET, &commit("G", "T"))
         .await;
-    let folder = rig.stop().await;
+    let directory = rig.stop().await;
 
     let text =
-        std::fs::read_to_string(folder.path().join("store/config/consumerOffset.json")).unwrap();
+        std::fs::read_to_string(directory.path().join("store/config/consumerOffset.json")).unwrap();
     assert!(text.contains(r#""T@G":{0:3}"#), "{text}");
-    let rig = TestCluster::start_in(folder, |_| {}).await;
+    let rig = TestCluster::start_in(directory, |_| {}).await;
     assert_eq!(
         rig.admin
             .ok(code::QUERY_CONSUMER_OFFSET, &QUEUE)
@@ -209,15 +209,15 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
     };
     let readable = async |topic: &str, readable: &[(&str, &str)]| {
         let fields = [&[("group", "G"), ("topic", topic)][..], readable].concat();
-        let answer = rig
+        let response = rig
             .admin
             .ok_json(code::UPDATE_AND_GET_GROUP_FORBIDDEN, &fields)
             .await;
         assert_eq!(
-            (&answer["group"], &answer["topic"]),
+            (&response["group"], &response["topic"]),
             (&"G".into(), &topic.into())
         );
-        answer["readable"].as_bool().unwrap()
+        response["readable"].as_bool().unwrap()
     };
     assert!(readable("T", &[]).await);
     for topic in ["T", "U"] {
@@ -255,12 +255,12 @@ async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
             ("isForce", "true"),
         ]
     };
-    let answer = rig
+    let response = rig
         .admin
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &reset("G", "0"))
         .await;
     assert_eq!(
-        &answer.body[..],
+        &response.body[..],
         br#"{"offsetTable":{{"brokerName":"broker-a","queueId":0,"topic":"T"}:0}}"#
     );
 

@@ -19,7 +19,7 @@ use crate::support::{TIMEOUT, message, pull, small, until};
 
 pub(crate) struct TestCluster {
     pub(crate) broker: Arc<Broker>,
-    pub(crate) folder: TempDir,
+    pub(crate) directory: TempDir,
     pub(crate) admin: RecordingClient,
 }
 
@@ -32,34 +32,37 @@ impl TestCluster {
         Self::start_in(tempfile::tempdir().unwrap(), change).await
     }
 
-    pub(crate) async fn start_in(folder: TempDir, change: impl FnOnce(&mut BrokerConfig)) -> Self {
-        let mut config = config_in(&folder);
+    pub(crate) async fn start_in(
+        directory: TempDir,
+        change: impl FnOnce(&mut BrokerConfig),
+    ) -> Self {
+        let mut config = config_in(&directory);
         change(&mut config);
-        Self::start_as(folder, config.validate().unwrap()).await
+        Self::start_as(directory, config.validate().unwrap()).await
     }
 
     /// Starts with the text of a `-c` file, to which the broker may write.
     pub(crate) async fn start_with_file(text: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("broker.conf");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("broker.conf");
         std::fs::write(&path, text).unwrap();
-        let mut config = config_in(&folder);
+        let mut config = config_in(&directory);
         config.apply_file(&path, text.as_bytes()).unwrap();
         let mut settings = config.validate().unwrap();
         settings.config_path = Some(path);
-        Self::start_as(folder, settings).await
+        Self::start_as(directory, settings).await
     }
 
     /// Starts with a clock that is ahead of the machine's.
     pub(crate) async fn start_ahead(
-        folder: TempDir,
+        directory: TempDir,
         ahead: Duration,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Self {
-        let mut config = config_in(&folder);
+        let mut config = config_in(&directory);
         change(&mut config);
         let settings = config.validate().unwrap();
-        Self::start_on(folder, settings, Arc::new(FixedOffsetClock(ahead))).await
+        Self::start_on(directory, settings, Arc::new(FixedOffsetClock(ahead))).await
     }
 
     /// Starts with a clock that the test can set.
@@ -71,17 +74,17 @@ impl TestCluster {
     }
 
     pub(crate) async fn start_in_with_clock(
-        folder: TempDir,
+        directory: TempDir,
         clock: Arc<AdjustableClock>,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Self {
-        let mut config = config_in(&folder);
+        let mut config = config_in(&directory);
         change(&mut config);
-        Self::start_on(folder, config.validate().unwrap(), clock).await
+        Self::start_on(directory, config.validate().unwrap(), clock).await
     }
 
-    async fn start_as(folder: TempDir, settings: BrokerSettings) -> Self {
-        Self::start_on(folder, settings, Arc::new(SystemClock)).await
+    async fn start_as(directory: TempDir, settings: BrokerSettings) -> Self {
+        Self::start_on(directory, settings, Arc::new(SystemClock)).await
     }
 
     /// Starts with file operations that the test can make fail.
@@ -89,24 +92,24 @@ impl TestCluster {
         disk: Arc<dyn store::Disk>,
         change: impl FnOnce(&mut BrokerConfig),
     ) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config_in(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let mut config = config_in(&directory);
         change(&mut config);
         let settings = config.validate().unwrap();
         let broker = Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await;
-        Self::of(broker.unwrap(), folder)
+        Self::of(broker.unwrap(), directory)
     }
 
-    async fn start_on(folder: TempDir, settings: BrokerSettings, clock: Arc<dyn Clock>) -> Self {
+    async fn start_on(directory: TempDir, settings: BrokerSettings, clock: Arc<dyn Clock>) -> Self {
         let broker = Broker::start_with_clock(settings, clock).await;
-        Self::of(broker.unwrap(), folder)
+        Self::of(broker.unwrap(), directory)
     }
 
-    fn of(broker: Arc<Broker>, folder: TempDir) -> Self {
+    fn of(broker: Arc<Broker>, directory: TempDir) -> Self {
         let admin = RecordingClient::new(broker.state.node.listen_address());
         Self {
             broker,
-            folder,
+            directory,
             admin,
         }
     }
@@ -115,21 +118,21 @@ impl TestCluster {
         RecordingClient::new(self.broker.state.node.listen_address())
     }
 
-    /// Stops the broker in an orderly way and returns its folder.
+    /// Stops the broker in an orderly way and returns its directory.
     pub(crate) async fn stop(self) -> TempDir {
         self.admin.remoting.shutdown().await;
         self.broker.shutdown().await;
-        self.folder
+        self.directory
     }
 }
 
-fn config_in(folder: &TempDir) -> BrokerConfig {
+fn config_in(directory: &TempDir) -> BrokerConfig {
     BrokerConfig {
         broker_cluster_name: BrokerConfig::default().broker_cluster_name,
         broker_name: "broker-a".to_owned(),
         mapped_file_size_consume_queue: 6_000,
         shutdown_drain_ms: 0,
-        ..small(&folder.path().join("store"))
+        ..small(&directory.path().join("store"))
     }
 }
 
@@ -238,14 +241,14 @@ impl RecordingClient {
 
     /// Sends the request, which must succeed.
     pub(crate) async fn ok(&self, code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
-        let answer = self.call(code, fields).await;
+        let response = self.call(code, fields).await;
         assert_eq!(
-            answer.code,
+            response.code,
             response_code::SUCCESS,
             "{code} {fields:?}: {:?}",
-            answer.remark
+            response.remark
         );
-        answer
+        response
     }
 
     /// Sends the request, which must succeed with a JSON body.
@@ -259,10 +262,15 @@ impl RecordingClient {
     }
 
     pub(crate) async fn heartbeat(&self, heartbeat: &HeartbeatData) {
-        let answer = self
+        let response = self
             .send(RemotingCommand::request(code::HEART_BEAT).json_body(heartbeat))
             .await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     }
 
     pub(crate) async fn create_topic(&self, topic: &str, queues: i32) {
@@ -278,13 +286,18 @@ impl RecordingClient {
     }
 
     pub(crate) async fn create_group(&self, group: &str) {
-        let answer = self
+        let response = self
             .with_body(
                 code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
                 format!(r#"{{"groupName":"{group}"}}"#),
             )
             .await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     }
 
     /// Sends one message. Returns its id and queue offset.
@@ -296,11 +309,16 @@ impl RecordingClient {
         properties: &str,
     ) -> (String, i64) {
         let message = message(topic, queue_id, 4, properties, body.as_bytes());
-        let answer = self.send(message).await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = self.send(message).await;
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
         (
-            answer.ext("msgId").unwrap().to_owned(),
-            answer.ext("queueOffset").unwrap().parse().unwrap(),
+            response.ext("msgId").unwrap().to_owned(),
+            response.ext("queueOffset").unwrap().parse().unwrap(),
         )
     }
 
@@ -326,14 +344,14 @@ impl RecordingClient {
     ) -> Bytes {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let answer = self.pull(group, topic, queue_id, offset).await;
-            if answer.code == response_code::SUCCESS && !answer.body.is_empty() {
-                return answer.body;
+            let response = self.pull(group, topic, queue_id, offset).await;
+            if response.code == response_code::SUCCESS && !response.body.is_empty() {
+                return response.body;
             }
             assert!(
                 Instant::now() < deadline,
                 "nothing at {topic} {queue_id} {offset}: {:?}",
-                answer.remark
+                response.remark
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -348,8 +366,8 @@ pub(crate) fn request(code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
         })
 }
 
-pub(crate) fn value(answer: &RemotingCommand) -> Value {
-    json::parse(&answer.body).unwrap()
+pub(crate) fn value(response: &RemotingCommand) -> Value {
+    json::parse(&response.body).unwrap()
 }
 
 pub(crate) fn consumer(client_id: &str, group: &str, topics: &[&str]) -> HeartbeatData {

@@ -19,29 +19,29 @@ const OVERDUE_LEVEL: i32 = 18;
 /// The broker's clock is set forward by this much, so that the message is always overdue.
 const BEYOND_THE_DELAY: Duration = Duration::from_secs(3 * 3600);
 
-/// Unpacks a store of a Java broker. Returns its folder, and the folder of the fixtures.
+/// Unpacks a store of a Java broker. Returns its directory, and the directory of the fixtures.
 pub(super) fn unpack(name: &str) -> (TempDir, PathBuf) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let unpacked = Command::new("tar")
         .arg("-xJf")
         .arg(fixtures.join(format!("{name}.tar.xz")))
         .arg("-C")
-        .arg(folder.path())
+        .arg(directory.path())
         .status()
         .unwrap();
     assert!(unpacked.success());
-    (folder, fixtures)
+    (directory, fixtures)
 }
 
 async fn take_over(name: &str) {
-    let (folder, fixtures) = unpack(name);
+    let (directory, fixtures) = unpack(name);
     let expected = std::fs::read(fixtures.join(format!("{name}.expect.json"))).unwrap();
     let expected: Value = serde_json::from_slice(&expected).unwrap();
     let files = &expected["config"];
-    let root = folder.path().join(name);
+    let root = directory.path().join(name);
     let in_place = root.display().to_string();
-    let rig = TestCluster::start_ahead(folder, BEYOND_THE_DELAY, |config| {
+    let rig = TestCluster::start_ahead(directory, BEYOND_THE_DELAY, |config| {
         config.store_path_root_dir = in_place;
     })
     .await;
@@ -55,9 +55,9 @@ async fn take_over(name: &str) {
                 ("topic", topic),
                 ("queueId", queue),
             ];
-            let answer = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
+            let response = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
             assert_eq!(
-                answer.ext("offset"),
+                response.ext("offset"),
                 Some(offset.to_string().as_str()),
                 "{key} {queue}"
             );
@@ -123,13 +123,13 @@ async fn take_over(name: &str) {
         delayed["properties"]["UNIQ_KEY"].as_str()
     );
 
-    let folder = rig.stop().await;
+    let directory = rig.stop().await;
     let read = |file: &str| -> Value {
         json::parse(&std::fs::read(root.join("config").join(file)).unwrap()).unwrap()
     };
     assert_eq!(read("consumerOffset.json")["offsetTable"], *offsets);
     assert_eq!(read("delayOffset.json")["offsetTable"]["18"], 1);
-    drop(folder);
+    drop(directory);
 }
 
 #[tokio::test]

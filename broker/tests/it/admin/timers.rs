@@ -24,11 +24,11 @@ async fn bodies(rig: &TestCluster, topic: &str, queue: i32) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
         let offset = i64::try_from(bodies.len()).unwrap();
-        let answer = rig.admin.pull("G", topic, queue, offset).await;
-        if answer.code != 0 || answer.body.is_empty() {
+        let response = rig.admin.pull("G", topic, queue, offset).await;
+        if response.code != 0 || response.body.is_empty() {
             return bodies;
         }
-        for record in protocol::message::records(&answer.body) {
+        for record in protocol::message::records(&response.body) {
             bodies.push(String::from_utf8(record.unwrap().body.to_vec()).unwrap());
         }
     }
@@ -99,8 +99,8 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
         until(body, || delivered(&rig, "T", 1) == n as i64 + 1).await;
     }
     assert_eq!(bodies(&rig, "T", 1).await, ["ms", "at", "sec"]);
-    let answer = rig.admin.pull("G", "T", 1, 1).await;
-    let record = RecordView::parse(&answer.body).unwrap();
+    let response = rig.admin.pull("G", "T", 1, 1).await;
+    let record = RecordView::parse(&response.body).unwrap();
     assert!(
         record.store_timestamp >= at,
         "{} < {at}",
@@ -125,16 +125,23 @@ async fn times_that_cannot_be_kept_are_refused() {
         ("TIMER_DELAY_SEC\u{1}soon\u{2}".to_owned(), 13),
         (format!("TIMER_DEL_UNIQKEY\u{1}T+u\u{2}{}", seconds(0)), 13),
     ] {
-        let answer = rig.admin.send(message("T", 0, 1, &properties, b"x")).await;
-        assert_eq!(answer.code, expected, "{properties:?}: {:?}", answer.remark);
+        let response = rig.admin.send(message("T", 0, 1, &properties, b"x")).await;
+        assert_eq!(
+            response.code, expected,
+            "{properties:?}: {:?}",
+            response.remark
+        );
     }
     let to_wheel = message(store::TIMER_TOPIC, 0, 1, "", b"x");
     assert_eq!(rig.admin.send(to_wheel).await.code, 16);
     rig.stop().await;
     let rig = TestCluster::start_with(|config| config.timer_wheel_enable = false).await;
-    let answer = rig.admin.send(message("T", 0, 1, &seconds(5), b"x")).await;
+    let response = rig.admin.send(message("T", 0, 1, &seconds(5), b"x")).await;
     let remark = "accurate timer message is not enabled, timerWheelEnable is false";
-    assert_eq!((answer.code, answer.remark.as_deref()), (1, Some(remark)));
+    assert_eq!(
+        (response.code, response.remark.as_deref()),
+        (1, Some(remark))
+    );
     for request in [code::GET_TIMER_CHECK_POINT, code::GET_TIMER_METRICS] {
         assert_eq!(rig.admin.call(request, &[]).await.code, 1);
     }
@@ -150,11 +157,11 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
     for n in 0..3 {
         let properties = format!("UNIQ_KEY\u{1}u{n}\u{2}TIMER_DELIVER_MS\u{1}{at}\u{2}");
         let body = format!("{n}");
-        let answer = rig
+        let response = rig
             .admin
             .send(message("T", 0, 2, &properties, body.as_bytes()))
             .await;
-        handles.push(answer.ext("recallHandle").unwrap().to_owned());
+        handles.push(response.ext("recallHandle").unwrap().to_owned());
     }
     let fields = |topic, handle| {
         [
@@ -164,11 +171,11 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
         ]
     };
     let recall = async |topic, handle| {
-        let answer = rig
+        let response = rig
             .admin
             .call(code::RECALL_MESSAGE, &fields(topic, handle))
             .await;
-        (answer.code, answer.ext("msgId").map(str::to_owned))
+        (response.code, response.ext("msgId").map(str::to_owned))
     };
     assert_eq!(recall("T", &handles[1]).await, (16, None), "switched off");
     rig.broker
@@ -212,12 +219,12 @@ async fn no_message_is_missed_while_others_arrive() {
     rig.stop().await;
 }
 
-/// The folder of a running broker, as `kill -9` leaves it.
+/// The directory of a running broker, as `kill -9` leaves it.
 fn as_killed(rig: &TestCluster) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     let copied = Command::new("cp")
         .args(["-r", "--sparse=always"])
-        .arg(rig.folder.path().join("store"))
+        .arg(rig.directory.path().join("store"))
         .arg(copy.path())
         .status()
         .unwrap();
@@ -241,8 +248,8 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
     let killed = as_killed(&rig);
     let stopped = rig.stop().await;
     let all: Vec<String> = (0..200).map(|n| n.to_string()).collect();
-    for folder in [killed, stopped] {
-        let rig = TestCluster::start_ahead(folder, 3 * HOUR, |_| {}).await;
+    for directory in [killed, stopped] {
+        let rig = TestCluster::start_ahead(directory, 3 * HOUR, |_| {}).await;
         until("the second hundred", || delivered(&rig, "T", 0) >= 200).await;
         indexed(&rig).await;
         assert_eq!(bodies(&rig, "T", 0).await, all);
@@ -264,8 +271,8 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
     assert_eq!(bodies(&rig, "T", 0).await, ["first"]);
     clock.set_forward(HOUR + Duration::from_secs(2));
     until("the second", || delivered(&rig, "T", 0) == 2).await;
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_ahead(folder, 4 * HOUR, |_| {}).await;
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_ahead(directory, 4 * HOUR, |_| {}).await;
     indexed(&rig).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["first", "second"]);
     rig.stop().await;
@@ -310,23 +317,23 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
 #[tokio::test]
 async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let unpacked = Command::new("tar")
         .arg("-xJf")
         .arg(fixtures.join("5.3.3-timers.tar.xz"))
         .arg("-C")
-        .arg(folder.path())
+        .arg(directory.path())
         .status()
         .unwrap();
     assert!(unpacked.success());
-    let root = folder.path().join("5.3.3-timers");
-    std::fs::rename(&root, folder.path().join("store")).unwrap();
-    let root = folder.path().join("store");
+    let root = directory.path().join("5.3.3-timers");
+    std::fs::rename(&root, directory.path().join("store")).unwrap();
+    let root = directory.path().join("store");
     // The clock stands so that twenty are overdue and the last one is not.
     const TWO_DAYS_LATER: i64 = 1_797_550_880_000 + 2 * 86_400_000;
     let clock = Arc::new(AdjustableClock::default());
     clock.set(TWO_DAYS_LATER - SystemClock.now_ms());
-    let rig = TestCluster::start_in_with_clock(folder, Arc::clone(&clock), |_| {}).await;
+    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
     let count = |rig: &TestCluster| {
         (0..4)
             .map(|queue| delivered(rig, "timed", queue))
@@ -336,13 +343,13 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     indexed(&rig).await;
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert_eq!(metrics["timingCount"]["timed"]["count"], 1);
-    let folder = rig.stop().await;
+    let directory = rig.stop().await;
     let metrics = std::fs::read(root.join("config/timermetrics")).unwrap();
     assert_eq!(
         json::parse(&metrics).unwrap()["timingCount"]["timed"]["count"],
         1
     );
-    // As the original reads them.
+    // As upstream reads them.
     let upstream = UpstreamTimerFiles::new(&root);
     let checkpoint = upstream.checkpoint().unwrap().unwrap();
     assert_eq!(checkpoint.queue_offset, 26);
@@ -356,7 +363,7 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     assert_eq!(left, [(1_797_766_880_000, 7930)]);
 
     clock.set_forward(12 * HOUR);
-    let rig = TestCluster::start_in_with_clock(folder, clock, |_| {}).await;
+    let rig = TestCluster::start_in_with_clock(directory, clock, |_| {}).await;
     until("the last one", || count(&rig) == 26).await;
     indexed(&rig).await;
     assert_eq!(

@@ -139,10 +139,10 @@ async fn a_list_of_topics_changes_attributes_as_a_single_topic_does() {
         let list = format!(
             r#"{{"topicConfigList":[{{"topicName":"C","readQueueNums":{queues},"attributes":{attributes}}}]}}"#
         );
-        let answer = rig
+        let response = rig
             .admin
             .with_body(code::UPDATE_AND_CREATE_TOPIC_LIST, list);
-        let code = answer.await.code;
+        let code = response.await.code;
         let topic = rig
             .admin
             .ok_json(code::GET_TOPIC_CONFIG, &[("topic", "C")])

@@ -1,4 +1,4 @@
-//! Tests transactions from a producer's view: half messages, commits, rollbacks, questions of the broker, and restarts.
+//! Tests transactions from a producer's view: half messages, commits, rollbacks, requests of the broker, and restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,17 +27,22 @@ struct HalfMessageRef {
 }
 
 impl HalfMessageRef {
-    fn of_send(answer: &RemotingCommand) -> Self {
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-        let id = answer.ext("msgId").unwrap();
+    fn of_send(response: &RemotingCommand) -> Self {
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
+        let id = response.ext("msgId").unwrap();
         Self {
-            queue_offset: answer.ext("queueOffset").unwrap().to_owned(),
+            queue_offset: response.ext("queueOffset").unwrap().to_owned(),
             position: i64::from_str_radix(&id[16..], 16).unwrap().to_string(),
         }
     }
 
-    fn of_question(question: &RemotingCommand) -> Self {
-        let field = |name| question.ext(name).unwrap().to_owned();
+    fn of_question(request: &RemotingCommand) -> Self {
+        let field = |name| request.ext(name).unwrap().to_owned();
         Self {
             queue_offset: field("tranStateTableOffset"),
             position: field("commitLogOffset"),
@@ -55,18 +60,23 @@ impl RecordingClient {
     }
 
     async fn ended(&self, half: &HalfMessageRef, decision: &str) {
-        let answer = self.end(half, decision).await;
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
-        assert!(answer.ext_fields.is_empty());
+        let response = self.end(half, decision).await;
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
+        assert!(response.ext_fields.is_empty());
     }
 
     async fn end_of(&self, topic: &str) -> i64 {
         let fields = [("topic", topic), ("queueId", "0")];
-        let answer = self.ok(code::GET_MAX_OFFSET, &fields).await;
-        answer.ext("offset").unwrap().parse().unwrap()
+        let response = self.ok(code::GET_MAX_OFFSET, &fields).await;
+        response.ext("offset").unwrap().parse().unwrap()
     }
 
-    /// Registers this client as a producer. It receives questions but does not answer them by itself.
+    /// Registers this client as a producer. It receives requests but does not answer them by itself.
     async fn join(&self) {
         self.heartbeat(&producer("p", "P")).await;
     }
@@ -170,7 +180,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn decisions_about_another_message_are_refused_as_the_original_does() {
+async fn decisions_about_another_message_are_refused_as_upstream_does() {
     let rig = rig(|_| {}).await;
     let admin = &rig.admin;
     let half = admin.prepare("x", "").await;
@@ -227,10 +237,10 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
     admin.join().await;
     let first = admin.prepare("x", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
-    let questions = admin.asked(code::CHECK_TRANSACTION_STATE);
-    for (at, question) in questions.iter().enumerate() {
-        assert_eq!(question.ext("msgId"), Some("Ux"));
-        let record = RecordView::parse(&question.body).unwrap();
+    let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
+    for (at, request) in requests.iter().enumerate() {
+        assert_eq!(request.ext("msgId"), Some("Ux"));
+        let record = RecordView::parse(&request.body).unwrap();
         // The message is as the producer sent it. Upstream loses the flag.
         assert_eq!(
             (record.topic, record.body, record.flag),
@@ -238,14 +248,14 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
         );
         let times = property(&record, "TRANSACTION_CHECK_TIMES");
         assert_eq!(times, Some((at + 1).to_string()));
-        let half = HalfMessageRef::of_question(question);
+        let half = HalfMessageRef::of_question(request);
         assert_eq!(record.queue_offset.to_string(), half.queue_offset);
         assert_eq!(record.physical_offset.to_string(), half.position);
     }
-    // Answers to an old and to a newer question, then the producer's own late decision.
+    // Responses to an old and to a newer request, then the producer's own late decision.
     for half in [
-        HalfMessageRef::of_question(&questions[0]),
-        HalfMessageRef::of_question(&questions[1]),
+        HalfMessageRef::of_question(&requests[0]),
+        HalfMessageRef::of_question(&requests[1]),
         first.clone(),
     ] {
         admin.ended(&half, COMMIT).await;
@@ -259,9 +269,9 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
     .await;
 
     // The decision must also be known after a restart.
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_in(folder, often).await;
-    for half in [HalfMessageRef::of_question(&questions[1]), first] {
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_in(directory, often).await;
+    for half in [HalfMessageRef::of_question(&requests[1]), first] {
         rig.admin.ended(&half, COMMIT).await;
     }
     assert_eq!(rig.admin.end_of("T").await, 1);
@@ -281,11 +291,11 @@ async fn every_producer_of_the_group_is_asked_in_its_turn() {
     }
     for client in &clients {
         until("both questions", || {
-            let questions = client.asked(code::CHECK_TRANSACTION_STATE);
+            let requests = client.asked(code::CHECK_TRANSACTION_STATE);
             let asked = |id| {
-                questions
+                requests
                     .iter()
-                    .any(|question| question.ext("msgId") == Some(id))
+                    .any(|request| request.ext("msgId") == Some(id))
             };
             asked("Ux") && asked("Uy")
         })
@@ -301,8 +311,8 @@ async fn open_half_messages_are_decided_after_a_restart() {
     let late = rig.admin.prepare("late", "").await;
     rig.admin.prepare("asked", "").await;
     rig.admin.ended(&done, ROLLBACK).await;
-    let folder = rig.stop().await;
-    let rig = TestCluster::start_in(folder, often).await;
+    let directory = rig.stop().await;
+    let rig = TestCluster::start_in(directory, often).await;
     // The producer commits without noticing the restart.
     rig.admin.ended(&late, COMMIT).await;
     assert_eq!(rig.admin.body_at("T", 0).await, "late");
@@ -310,10 +320,10 @@ async fn open_half_messages_are_decided_after_a_restart() {
     rig.admin
         .until_asked(code::CHECK_TRANSACTION_STATE, 1)
         .await;
-    let question = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
-    assert_eq!(question.ext("transactionId"), Some("Uasked"));
+    let request = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
+    assert_eq!(request.ext("transactionId"), Some("Uasked"));
     rig.admin
-        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .ended(&HalfMessageRef::of_question(request), COMMIT)
         .await;
     assert_eq!(rig.admin.body_at("T", 1).await, "asked");
     assert_eq!(rig.admin.end_of("T").await, 2);
@@ -346,12 +356,12 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     ];
     admin.ok(code::RESUME_CHECK_HALF_MESSAGE, &resume).await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 1).await;
-    let question = &admin.asked(code::CHECK_TRANSACTION_STATE)[0];
-    let record = RecordView::parse(&question.body).unwrap();
+    let request = &admin.asked(code::CHECK_TRANSACTION_STATE)[0];
+    let record = RecordView::parse(&request.body).unwrap();
     let times = property(&record, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("1"));
     admin
-        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .ended(&HalfMessageRef::of_question(request), COMMIT)
         .await;
     admin.ended(&first, COMMIT).await;
     assert_eq!(admin.body_at("T", 0).await, "x");
@@ -375,10 +385,10 @@ async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
     admin.prepare("other", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 3).await;
     let asked = |id: &str| {
-        let questions = admin.asked(code::CHECK_TRANSACTION_STATE);
-        questions
+        let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
+        requests
             .iter()
-            .any(|question| question.ext("msgId") == Some(id))
+            .any(|request| request.ext("msgId") == Some(id))
     };
     assert!(!asked("Uimmune"));
     clock.set_forward(HOUR);
@@ -399,14 +409,14 @@ async fn a_committed_message_may_still_be_delayed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_that_becomes_the_master_goes_on_with_them() {
     let rig = rig(|_| {}).await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let slave = start(BrokerConfig {
         broker_cluster_name: BrokerConfig::default().broker_cluster_name,
         broker_name: "broker-a".to_owned(),
         broker_role: BrokerRole::Slave,
         broker_id: 1,
         slave_sync_interval_ms: 20,
-        ..small(&folder.path().join("store"))
+        ..small(&directory.path().join("store"))
     })
     .await;
     points_at(&slave, &rig.broker);
@@ -423,16 +433,16 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
     rig.stop().await;
     slave.shutdown().await;
 
-    let rig = TestCluster::start_in(folder, often).await;
+    let rig = TestCluster::start_in(directory, often).await;
     rig.admin.ended(&done, COMMIT).await;
     rig.admin.join().await;
     rig.admin
         .until_asked(code::CHECK_TRANSACTION_STATE, 1)
         .await;
-    let question = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
-    assert_eq!(question.ext("msgId"), Some("Uopen"));
+    let request = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
+    assert_eq!(request.ext("msgId"), Some("Uopen"));
     rig.admin
-        .ended(&HalfMessageRef::of_question(question), COMMIT)
+        .ended(&HalfMessageRef::of_question(request), COMMIT)
         .await;
     assert_eq!(rig.admin.end_of("T").await, 2);
     rig.stop().await;
@@ -440,14 +450,14 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
 
 /// Opens the store of a Java broker with three half messages: one committed, one rolled back, one open.
 async fn take_over(name: &str) {
-    let (folder, _) = unpack(name);
-    let root = folder.path().join(name).display().to_string();
+    let (directory, _) = unpack(name);
+    let root = directory.path().join(name).display().to_string();
     // The store was written at this time. With a later time, the half message would be too old.
     const WRITTEN_MS: i64 = 1_795_223_900_000;
     let clock = Arc::new(AdjustableClock::default());
     let since = u64::try_from(SystemClock.now_ms() - WRITTEN_MS).unwrap();
     clock.set_back(Duration::from_millis(since));
-    let rig = TestCluster::start_in_with_clock(folder, clock, |config| {
+    let rig = TestCluster::start_in_with_clock(directory, clock, |config| {
         often(config);
         config.store_path_root_dir = root;
     })
@@ -455,13 +465,13 @@ async fn take_over(name: &str) {
     let admin = &rig.admin;
     admin.heartbeat(&producer("p", "store-txproducer")).await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
-    let questions = admin.asked(code::CHECK_TRANSACTION_STATE);
-    for question in &questions {
-        let record = RecordView::parse(&question.body).unwrap();
+    let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
+    for request in &requests {
+        let record = RecordView::parse(&request.body).unwrap();
         assert_eq!(property(&record, "no").as_deref(), Some("302"), "{name}");
         assert_eq!((record.topic, record.flag), (&b"store-small"[..], 302));
     }
-    let half = HalfMessageRef::of_question(&questions[1]);
+    let half = HalfMessageRef::of_question(&requests[1]);
     let fields = [
         ("producerGroup", "store-txproducer"),
         ("tranStateTableOffset", &half.queue_offset),
@@ -469,7 +479,7 @@ async fn take_over(name: &str) {
         ("commitOrRollback", COMMIT),
         ("fromTransactionCheck", "true"),
     ];
-    let queue_id = RecordView::parse(&questions[1].body).unwrap().queue_id;
+    let queue_id = RecordView::parse(&requests[1].body).unwrap().queue_id;
     let end = || rig.broker.state.store.max_offset("store-small", queue_id);
     let before = end();
     admin.ok(code::END_TRANSACTION, &fields).await;

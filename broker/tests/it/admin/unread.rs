@@ -8,11 +8,11 @@ use super::support::{RecordingClient, TestCluster, consumer};
 /// A master that has just started first has to read which messages are delayed and which transactions are open.
 async fn unread(client: &RecordingClient) -> Value {
     loop {
-        let answer = client.call(code::GET_UNREAD_MESSAGES, &[]).await;
-        if answer.code == response_code::SUCCESS {
-            return serde_json::from_slice(&answer.body).unwrap();
+        let response = client.call(code::GET_UNREAD_MESSAGES, &[]).await;
+        if response.code == response_code::SUCCESS {
+            return serde_json::from_slice(&response.body).unwrap();
         }
-        assert!(answer.remark.unwrap().contains("still reading"));
+        assert!(response.remark.unwrap().contains("still reading"));
         tokio::task::yield_now().await;
     }
 }
@@ -69,7 +69,7 @@ async fn a_slave_leaves_the_answer_to_its_master() {
         config.broker_role = broker::config::BrokerRole::Slave;
     })
     .await;
-    let answer = rig.admin.call(code::GET_UNREAD_MESSAGES, &[]).await;
-    assert_ne!(answer.code, response_code::SUCCESS);
+    let response = rig.admin.call(code::GET_UNREAD_MESSAGES, &[]).await;
+    assert_ne!(response.code, response_code::SUCCESS);
     rig.stop().await;
 }

@@ -7,7 +7,7 @@ use protocol::response_code::SUCCESS;
 use super::support::*;
 use crate::support::*;
 
-/// Runs a master alone with this folder for a while.
+/// Runs a master alone with this directory for a while.
 async fn alone(config: &BrokerConfig, bodies: impl Iterator<Item = String>) {
     let config = BrokerConfig {
         broker_role: BrokerRole::AsyncMaster,

@@ -123,8 +123,8 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     .await;
     let delete = request(request_code::DELETE_TOPIC_IN_BROKER, &[("topic", "Other")]);
     // Tools send the request to slaves, too. It has no effect there.
-    let answer = TestClient::of(&b).call(delete.clone()).await;
-    assert_eq!(answer.code, response_code::SUCCESS);
+    let response = TestClient::of(&b).call(delete.clone()).await;
+    assert_eq!(response.code, response_code::SUCCESS);
     assert!(b.state.metadata.topics.get("Other").is_some());
     assert_eq!(to.call(delete).await.code, response_code::SUCCESS);
     until("a deletion", || {
@@ -156,8 +156,13 @@ async fn a_topic_met_in_the_log_is_asked_for_at_once() {
     to.sent("first", response_code::SUCCESS).await;
     until("the log", || level(&a, &b)).await;
     until("the topic", || b.state.metadata.topics.get("T").is_some()).await;
-    let answer = TestClient::of(&b).call(pull(0)).await;
-    assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+    let response = TestClient::of(&b).call(pull(0)).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
     b.shutdown().await;
     a.shutdown().await;
 }
@@ -215,9 +220,9 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         &[("offset", "0"), ("group", "G"), ("delayLevel", "0")],
     );
     for command in [back, create_topic("Mine"), create_group("Mine")] {
-        let answer = at.call(command).await;
-        assert_eq!(answer.code, response_code::SYSTEM_ERROR);
-        assert!(answer.remark.unwrap().contains("slave"));
+        let response = at.call(command).await;
+        assert_eq!(response.code, response_code::SYSTEM_ERROR);
+        assert!(response.remark.unwrap().contains("slave"));
     }
     assert!(b.state.store.written() == a.state.store.written());
 
@@ -248,9 +253,9 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         ("UNIQ_KEY IS NULL", response_code::PULL_RETRY_IMMEDIATELY),
     ] {
         let sql = pull(0).with_ext("subscription", expression);
-        let answer = at.call(sql.with_ext("expressionType", "SQL92")).await;
-        assert_eq!(answer.code, code, "{expression}");
-        assert_eq!(answer.ext("nextBeginOffset"), Some("1"));
+        let response = at.call(sql.with_ext("expressionType", "SQL92")).await;
+        assert_eq!(response.code, code, "{expression}");
+        assert_eq!(response.ext("nextBeginOffset"), Some("1"));
     }
     // There is no message here, but the master may have some.
     for offset in [1, 50] {
@@ -288,9 +293,9 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
     let total = a.state.metadata.topics.table().len();
     let mut names = Vec::new();
     while names.len() < total {
-        let answer = to.call(ask(names.len(), version.clone())).await;
-        assert_eq!(answer.ext("totalTopicNum"), Some(&*total.to_string()));
-        let page: serde_json::Value = json::from_slice(&answer.body).unwrap();
+        let response = to.call(ask(names.len(), version.clone())).await;
+        assert_eq!(response.ext("totalTopicNum"), Some(&*total.to_string()));
+        let page: serde_json::Value = json::from_slice(&response.body).unwrap();
         let page = page["topicConfigTable"].as_object().unwrap();
         // A page takes in the last row if that would be alone on the next one.
         let is_last = names.len() + page.len() == total;
@@ -308,9 +313,9 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
         names
     };
     assert_eq!(names, expected);
-    // With another version the list starts again. Without paging the answer has all rows.
-    let answer = to.call(ask(6, String::new())).await;
-    let page: serde_json::Value = json::from_slice(&answer.body).unwrap();
+    // With another version the list starts again. Without paging the response has all rows.
+    let response = to.call(ask(6, String::new())).await;
+    let page: serde_json::Value = json::from_slice(&response.body).unwrap();
     assert!(page["topicConfigTable"].get(&names[0]).is_some());
     let all = to
         .call(RemotingCommand::request(request_code::GET_ALL_TOPIC_CONFIG))
@@ -322,10 +327,10 @@ async fn tables_are_given_in_pages_to_who_asks_for_pages() {
 /// Ids and addresses of the group in the name server.
 async fn members(name_server: &NameServer, client: &TestClient) -> Vec<(i64, String)> {
     let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
-    let answer = client
+    let response = client
         .ask(&name_server.address().to_string(), request)
         .await;
-    let info: ClusterInfo = json::from_slice(&answer.body).unwrap();
+    let info: ClusterInfo = json::from_slice(&response.body).unwrap();
     let group = info.broker_addr_table.into_values().next();
     group.map_or_else(Vec::new, |g| g.broker_addrs.into_iter().collect())
 }

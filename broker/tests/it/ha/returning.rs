@@ -21,25 +21,24 @@ fn with(names: &NameServer, config: BrokerConfig) -> BrokerConfig {
     }
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let (path, name) = entry.map(|e| (e.path(), e.file_name())).unwrap();
-        match path.is_dir() {
-            true => copy_folder(&path, &to.join(name)),
-            false => {
-                std::fs::copy(&path, to.join(name)).unwrap();
-            }
+        if path.is_dir() {
+            copy_directory(&path, &to.join(name))
+        } else {
+            std::fs::copy(&path, to.join(name)).unwrap();
         }
     }
 }
 
-/// Restores an earlier state of a folder, as after a power cut that lost unflushed data.
-fn lose_power(folder: &Path, earlier: &Path) {
-    std::fs::remove_dir_all(folder).unwrap();
-    copy_folder(earlier, folder);
-    std::fs::write(folder.join("abort"), "1").unwrap();
-    let _ = std::fs::remove_file(folder.join("offsets"));
+/// Restores an earlier state of a directory, as after a power cut that lost unflushed data.
+fn lose_power(directory: &Path, earlier: &Path) {
+    std::fs::remove_dir_all(directory).unwrap();
+    copy_directory(earlier, directory);
+    std::fs::write(directory.join("abort"), "1").unwrap();
+    let _ = std::fs::remove_file(directory.join("offsets"));
 }
 
 async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
@@ -58,7 +57,7 @@ async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
 async fn what_a_power_cut_took_comes_back_from_the_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let (folder, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
+    let (directory, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
     let (master, slave) = pair(&names, dir.path()).await;
     for n in 0..50 {
         TestClient::of(&master)
@@ -66,7 +65,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
             .await;
     }
     master.shutdown().await;
-    copy_folder(&folder, &earlier);
+    copy_directory(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
     let master = start(config.clone()).await;
     until("the master serves", || master.state.node.is_master()).await;
@@ -81,7 +80,7 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     }
     let end = master.state.store.written();
     master.shutdown().await;
-    lose_power(&folder, &earlier);
+    lose_power(&directory, &earlier);
 
     let master = start(config).await;
     assert!(master.state.store.written() < end || master.state.node.is_master());
@@ -163,13 +162,13 @@ fn gave_up(master: &Broker) -> bool {
 async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let (folder, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
+    let (directory, earlier) = (dir.path().join("master"), dir.path().join("earlier"));
     let (master, slave) = pair(&names, dir.path()).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
     slave.shutdown().await;
     master.shutdown().await;
-    copy_folder(&folder, &earlier);
-    lose_power(&folder, &earlier);
+    copy_directory(&directory, &earlier);
+    lose_power(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
     let master = start(config.clone()).await;
     until("it says why it waits", || {
@@ -197,7 +196,7 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     slave.shutdown().await;
     master.shutdown().await;
 
-    lose_power(&folder, &earlier);
+    lose_power(&directory, &earlier);
     let config = BrokerConfig {
         master_catch_up_go_on: true,
         ..config

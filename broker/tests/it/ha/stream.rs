@@ -61,8 +61,11 @@ fn no_deliveries(config: BrokerConfig) -> BrokerConfig {
 }
 
 fn sent_by_master(recording: &[RecordedRead]) -> Vec<u8> {
-    let reads = recording.iter().filter(|r| !r.from_slave);
-    reads.flat_map(|r| r.bytes.iter().copied()).collect()
+    recording
+        .iter()
+        .filter(|r| !r.from_slave)
+        .flat_map(|r| r.bytes.iter().copied())
+        .collect()
 }
 
 /// All chunks with their positions, without heartbeats.
@@ -104,7 +107,7 @@ async fn chunk(stream: &mut TcpStream, at: u64) -> Vec<u8> {
     }
 }
 
-async fn a_master_sends_what_the_original_sent(server: &str) {
+async fn a_master_sends_what_upstream_sent(server: &str) {
     let dir = tempfile::tempdir().unwrap();
     let master = start(no_deliveries(master(dir.path(), "ASYNC_MASTER"))).await;
     let mut stream = TcpStream::connect(master.state.node.ha_address())
@@ -134,12 +137,12 @@ async fn a_master_sends_what_the_original_sent(server: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_slave_is_sent_what_a_4_9_7_master_sent() {
-    a_master_sends_what_the_original_sent("4.9.7").await;
+    a_master_sends_what_upstream_sent("4.9.7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_slave_is_sent_what_a_5_3_3_master_sent() {
-    a_master_sends_what_the_original_sent("5.3.3").await;
+    a_master_sends_what_upstream_sent("5.3.3").await;
 }
 
 /// The recorded reports, without repetitions that only keep the connection alive.
@@ -172,7 +175,7 @@ async fn slave_of_this_test(dir: &Path) -> (TcpListener, Arc<Broker>) {
     (listener, start(config).await)
 }
 
-async fn a_slave_answers_as_the_original_did(server: &str) {
+async fn a_slave_answers_as_upstream_did(server: &str) {
     let recording = recording(server);
     let dir = tempfile::tempdir().unwrap();
     let (listener, slave) = slave_of_this_test(dir.path()).await;
@@ -216,13 +219,13 @@ async fn a_slave_answers_as_the_original_did(server: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_reports_to_a_4_9_7_master_as_the_originals_did() {
-    a_slave_answers_as_the_original_did("4.9.7").await;
+async fn a_slave_reports_to_a_4_9_7_master_as_upstream_did() {
+    a_slave_answers_as_upstream_did("4.9.7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slave_reports_to_a_5_3_3_master_as_the_originals_did() {
-    a_slave_answers_as_the_original_did("5.3.3").await;
+async fn a_slave_reports_to_a_5_3_3_master_as_upstream_did() {
+    a_slave_answers_as_upstream_did("5.3.3").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -416,7 +419,7 @@ impl RemotingService for BusyMaster {
         request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let answer = match request.to_command().code {
+        let response = match request.to_command().code {
             request_code::GET_BROKER_RUNTIME_INFO
                 if self.0.fetch_add(1, Ordering::Relaxed) < REFUSED =>
             {
@@ -430,11 +433,11 @@ impl RemotingService for BusyMaster {
             request_code::GET_BROKER_CONFIG => RemotingCommand::response(response_code::SUCCESS),
             _ => RemotingCommand::error(response_code::REQUEST_CODE_NOT_SUPPORTED, "unknown"),
         };
-        answer.reply_to(&request).encode(out);
+        response.reply_to(&request).encode(out);
     }
 }
 
-/// Without an answer the slave must not begin with the last file, because it would never get the others.
+/// Without a response the slave must not begin with the last file, because it would never get the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     let main = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -12,13 +12,13 @@ use crate::support::{TIMEOUT, TestClient, message, small, until};
 
 pub(crate) const SEGMENT: i64 = 64 << 10;
 
-/// A broker of the group "g" with its own folder.
-pub(crate) fn config(folder: &Path) -> BrokerConfig {
+/// A broker of the group "g" with its own directory.
+pub(crate) fn config(directory: &Path) -> BrokerConfig {
     BrokerConfig {
         broker_name: "g".to_owned(),
         mapped_file_size_commit_log: SEGMENT,
         ha_send_heartbeat_interval: 200,
-        ..small(folder)
+        ..small(directory)
     }
 }
 
@@ -118,9 +118,9 @@ impl TestClient {
     }
 
     pub(crate) async fn sent(&self, body: &str, code: i32) -> RemotingCommand {
-        let answer = self.call(send("T", "", body.as_bytes())).await;
-        assert_eq!(answer.code, code, "{body}: {:?}", answer.remark);
-        answer
+        let response = self.call(send("T", "", body.as_bytes())).await;
+        assert_eq!(response.code, code, "{body}: {:?}", response.remark);
+        response
     }
 
     /// The bodies in a queue of "T".

@@ -114,9 +114,10 @@ async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
 async fn an_acknowledged_send_is_on_a_real_slave() {
     for flush in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let disk = match flush {
-            false => broker::config::FlushDiskType::AsyncFlush,
-            true => broker::config::FlushDiskType::SyncFlush,
+        let disk = if flush {
+            broker::config::FlushDiskType::SyncFlush
+        } else {
+            broker::config::FlushDiskType::AsyncFlush
         };
         let master = sync_master(dir.path(), |c| c.flush_disk_type = disk).await;
         let config = BrokerConfig {

@@ -32,8 +32,8 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let client = TestClient::of(&master);
     let timed = async |body: &str, at: i64| {
         let properties = format!("TIMER_DELIVER_MS\u{1}{at}\u{2}");
-        let answer = client.call(send("T", &properties, body.as_bytes())).await;
-        assert_eq!(answer.code, 0, "{:?}", answer.remark);
+        let response = client.call(send("T", &properties, body.as_bytes())).await;
+        assert_eq!(response.code, 0, "{:?}", response.remark);
     };
     let now = clock.now_ms();
     timed("soon", now + 60_000).await;

@@ -269,8 +269,12 @@ impl<'de> de::Deserializer<'de> for CoercingDeserializer<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let members = self.object()?.into_iter().flatten();
-        let members = members.map(|(key, value)| (&**key, value)).collect();
+        let members = self
+            .object()?
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| (&**key, value))
+            .collect();
         visitor.visit_map(ObjectAccess::new(self, members))
     }
 

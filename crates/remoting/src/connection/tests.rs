@@ -138,12 +138,12 @@ async fn one_batch_is_answered_once() {
     }
     rig.peer.write_all(&frames).await.unwrap();
     for opaque in 0..20 {
-        let answer = read_frame(&mut rig.peer).await;
+        let response = read_frame(&mut rig.peer).await;
         assert_eq!(
-            (answer.opaque, &answer.body[..]),
+            (response.opaque, &response.body[..]),
             (opaque, &[opaque as u8][..])
         );
-        assert!(answer.is_response());
+        assert!(response.is_response());
     }
     assert_eq!(rig.service.requests.load(Ordering::Relaxed), 20);
     assert_eq!(rig.service.batches.load(Ordering::Relaxed), 1);
@@ -159,8 +159,8 @@ async fn a_frame_may_come_byte_by_byte() {
             writer.write_u8(byte).await.unwrap();
         }
     };
-    let (answer, ()) = tokio::join!(read_frame(&mut reader), write);
-    assert_eq!(&answer.body[..], [9; 300]);
+    let (response, ()) = tokio::join!(read_frame(&mut reader), write);
+    assert_eq!(&response.body[..], [9; 300]);
     rig.shared.stop();
     rig.task.await.unwrap();
     rig.peer = reader.unsplit(writer);
@@ -192,9 +192,9 @@ async fn an_unknown_code_gets_upstreams_text() {
         .write_all(&request(999, 3, b"").to_frame())
         .await
         .unwrap();
-    let answer = read_frame(&mut rig.peer).await;
-    assert_eq!(answer.code, response_code::REQUEST_CODE_NOT_SUPPORTED);
-    assert_eq!(answer.remark.unwrap(), " request type 999 not supported");
+    let response = read_frame(&mut rig.peer).await;
+    assert_eq!(response.code, response_code::REQUEST_CODE_NOT_SUPPORTED);
+    assert_eq!(response.remark.unwrap(), " request type 999 not supported");
 }
 
 #[tokio::test]
@@ -321,9 +321,9 @@ async fn long_frames_in_arrival_share_one_bound() {
         tokio::task::yield_now().await;
     }
     let (mut reader, mut writer) = fresh.split();
-    let (answer, written) = tokio::join!(read_frame(&mut reader), writer.write_all(&big));
+    let (response, written) = tokio::join!(read_frame(&mut reader), writer.write_all(&big));
     written.unwrap();
-    assert_eq!(answer.body.len(), 3 << 20);
+    assert_eq!(response.body.len(), 3 << 20);
     server.shutdown.cancel();
     server.task.await.unwrap().unwrap();
 }
@@ -356,8 +356,11 @@ async fn a_peer_that_does_not_read_is_not_read_from() {
         "{seen} requests were handled for a peer that reads nothing"
     );
     for opaque in 0..REQUESTS {
-        let answer = read_frame(&mut rig.peer).await;
-        assert_eq!((answer.opaque, answer.body.len()), (opaque, BIG_RESPONSE));
+        let response = read_frame(&mut rig.peer).await;
+        assert_eq!(
+            (response.opaque, response.body.len()),
+            (opaque, BIG_RESPONSE)
+        );
     }
 }
 
@@ -574,7 +577,7 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
         async move { run(&connection, socket, &config, &*service).await }
     });
 
-    // After its first answer the task sleeps. Frames are now in the socket when `send` returns.
+    // After its first response the task sleeps. Frames are now in the socket when `send` returns.
     let mut frame = BytesMut::new();
     request(ECHO, 1, b"first").encode(&mut frame);
     peer.write_all(&frame).await.unwrap();
@@ -636,9 +639,9 @@ async fn frames_of_other_threads_go_past_a_parked_task_and_stay_whole() {
 
 #[test]
 fn an_answer_that_no_frame_holds_is_an_error_that_says_so() {
-    let answer = RemotingCommand::response(0).with_body(vec![0; protocol::MAX_FRAME]);
+    let response = RemotingCommand::response(0).with_body(vec![0; protocol::MAX_FRAME]);
     let request = RemotingCommand::request(21);
-    let frame = answer.reply_to(&request).to_frame();
+    let frame = response.reply_to(&request).to_frame();
     let read = RemotingCommand::decode(&frame[4..]).unwrap();
     assert_eq!((read.code, read.opaque), (1, request.opaque));
     assert!(read.remark.unwrap().contains("a frame can have only"));

@@ -82,26 +82,32 @@ fn server_for(
     verifies: bool,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     let provider = restricted_provider(settings)?;
-    let identity = match settings.test_mode {
-        true => self_signed_certificate(&provider)?,
-        false => identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(
-            TlsSetupError::Missing(SERVER_KEYS.certificate, "tls.test.mode.enable=false"),
-        )?,
+    let identity = if settings.test_mode {
+        self_signed_certificate(&provider)?
+    } else {
+        identity(&settings.server, &SERVER_KEYS, &provider)?.ok_or(TlsSetupError::Missing(
+            SERVER_KEYS.certificate,
+            "tls.test.mode.enable=false",
+        ))?
     };
-    let expires = match settings.test_mode {
-        true => None,
-        false => identity.cert.first().and_then(|leaf| not_after(leaf)),
+    let expires = if settings.test_mode {
+        None
+    } else {
+        identity.cert.first().and_then(|leaf| not_after(leaf))
     };
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
     let builder = match client_auth {
         ClientAuth::None => builder.with_no_client_auth(),
         asked if verifies => {
-            let path = settings.server.trust.as_ref();
-            let path = path.ok_or(TlsSetupError::Missing(
-                SERVER_KEYS.trust,
-                "tls.server.authClient=true or tls.server.authPeers=true",
-            ))?;
+            let path = settings
+                .server
+                .trust
+                .as_ref()
+                .ok_or(TlsSetupError::Missing(
+                    SERVER_KEYS.trust,
+                    "tls.server.authClient=true or tls.server.authPeers=true",
+                ))?;
             let roots = roots(path, settings.server.extra_trust.as_ref())?;
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
             let verifier = match asked {
@@ -117,7 +123,7 @@ fn server_for(
         })),
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    // gRPC clients insist on this answer. Remoting clients do not ask.
+    // gRPC clients insist on this response. Remoting clients do not ask.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(LoadedTlsConfig {
         config: Arc::new(config),
@@ -129,19 +135,21 @@ pub(super) fn client(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ClientConfig>, TlsSetupError> {
     let identity = identity(&settings.client, &CLIENT_KEYS, &provider())?;
-    let trust = match settings.client.verifies {
-        true => {
-            let path = settings.client.trust.as_ref();
-            let path = path.ok_or(TlsSetupError::Missing(
+    let trust = if settings.client.verifies {
+        let path = settings
+            .client
+            .trust
+            .as_ref()
+            .ok_or(TlsSetupError::Missing(
                 CLIENT_KEYS.trust,
                 "tls.client.authServer=true",
             ))?;
-            Some((
-                roots(path, settings.client.extra_trust.as_ref())?,
-                path.as_path(),
-            ))
-        }
-        false => None,
+        Some((
+            roots(path, settings.client.extra_trust.as_ref())?,
+            path.as_path(),
+        ))
+    } else {
+        None
     };
     client_with(restricted_provider(settings)?, identity, trust)
 }

@@ -298,9 +298,10 @@ impl TlsSettings {
         let given = settings.server.key.is_some() || settings.server.certificate.is_some();
         settings.test_mode = test_mode.unwrap_or(!given);
         // Whoever wants clients to be checked wants their certificates.
-        let wanted = match settings.server.verifies {
-            true => ClientAuth::Require,
-            false => ClientAuth::None,
+        let wanted = if settings.server.verifies {
+            ClientAuth::Require
+        } else {
+            ClientAuth::None
         };
         settings.client_auth = client_auth.unwrap_or(wanted);
         if settings.client_auth != ClientAuth::None && !settings.server.verifies {
@@ -335,8 +336,8 @@ mod tests {
         text: &str,
         options: &[(&str, &str)],
     ) -> Result<(TlsSettings, Vec<String>), TlsSetupError> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tls.properties");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("tls.properties");
         std::fs::write(&path, text).unwrap();
         let own = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
         TlsSettings::read(Some(&path), &options.iter().map(own).collect::<Vec<_>>())

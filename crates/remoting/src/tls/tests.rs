@@ -25,8 +25,8 @@ impl RemotingService for TlsEchoService {
         request: RequestView<'_>,
         out: &mut BytesMut,
     ) {
-        let answer = RemotingCommand::response(0).with_body(request.body.to_vec());
-        answer.reply_to(&request).encode(out);
+        let response = RemotingCommand::response(0).with_body(request.body.to_vec());
+        response.reply_to(&request).encode(out);
     }
 }
 
@@ -50,21 +50,21 @@ impl TestCa {
     }
 
     /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of the year.
-    fn sign(&self, folder: &Path, name: &str, expires: i32) {
+    fn sign(&self, directory: &Path, name: &str, expires: i32) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(expires, 1, 1);
         let made = params.signed_by(&key, &self.issuer).unwrap();
-        fs::write(folder.join(format!("{name}.key")), key.serialize_pem()).unwrap();
-        fs::write(folder.join(format!("{name}.pem")), made.pem()).unwrap();
-        fs::write(folder.join("ca.pem"), self.certificate.pem()).unwrap();
+        fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        fs::write(directory.join(format!("{name}.pem")), made.pem()).unwrap();
+        fs::write(directory.join("ca.pem"), self.certificate.pem()).unwrap();
     }
 }
 
-/// Settings as people write them. `@` stands for the folder.
-fn settings(folder: &Path, text: &str) -> TlsSettings {
-    let path = folder.join("tls.properties");
-    fs::write(&path, text.replace('@', &folder.to_string_lossy())).unwrap();
+/// Settings as people write them. `@` stands for the directory.
+fn settings(directory: &Path, text: &str) -> TlsSettings {
+    let path = directory.join("tls.properties");
+    fs::write(&path, text.replace('@', &directory.to_string_lossy())).unwrap();
     TlsSettings::read(Some(&path), &[]).unwrap().0
 }
 
@@ -92,10 +92,10 @@ fn client(tls: Option<Arc<TlsContext>>) -> RemotingClient {
     })
 }
 
-fn client_with(folder: &Path, text: &str) -> RemotingClient {
+fn client_with(directory: &Path, text: &str) -> RemotingClient {
     let text = format!("tls.enable=true\n{text}");
     client(Some(
-        TlsContext::for_client(settings(folder, &text)).unwrap(),
+        TlsContext::for_client(settings(directory, &text)).unwrap(),
     ))
 }
 
@@ -103,16 +103,16 @@ fn client_with(folder: &Path, text: &str) -> RemotingClient {
 async fn echoes(client: &RemotingClient, address: &str, size: usize) -> bool {
     let body = vec![7; size];
     let request = RemotingCommand::request(10).with_body(body.clone());
-    let answer = client.invoke(address, request, TIMEOUT).await;
-    answer.is_ok_and(|answer| answer.body == body)
+    let response = client.invoke(address, request, TIMEOUT).await;
+    response.is_ok_and(|response| response.body == body)
 }
 
 #[tokio::test]
 async fn one_port_serves_both_kinds_without_any_setting() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let tls = TlsContext::for_server(TlsSettings::read(None, &[]).unwrap().0).unwrap();
     let (address, stop) = serve(&tls).await;
-    let (plain, encrypted) = (client(None), client_with(folder.path(), ""));
+    let (plain, encrypted) = (client(None), client_with(directory.path(), ""));
     for size in [0, 10, 3_000_000] {
         assert!(echoes(&plain, &address, size).await, "{size}");
         assert!(echoes(&encrypted, &address, size).await, "{size}");
@@ -125,17 +125,17 @@ async fn one_port_serves_both_kinds_without_any_setting() {
 
 #[tokio::test]
 async fn each_mode_refuses_what_it_does_not_serve() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (mode, plain, encrypted) in [
         ("disabled", true, false),
         ("permissive", true, true),
         ("enforcing", false, true),
     ] {
-        let settings = settings(folder.path(), &format!("tls.server.mode={mode}\n"));
+        let settings = settings(directory.path(), &format!("tls.server.mode={mode}\n"));
         let tls = TlsContext::for_server(settings).unwrap();
         let (address, _stop) = serve(&tls).await;
         assert_eq!(echoes(&client(None), &address, 9).await, plain, "{mode}");
-        let client = client_with(folder.path(), "");
+        let client = client_with(directory.path(), "");
         assert_eq!(echoes(&client, &address, 9).await, encrypted, "{mode}");
         assert_eq!(
             tls.rejected_count(),
@@ -147,14 +147,14 @@ async fn each_mode_refuses_what_it_does_not_serve() {
 
 #[tokio::test]
 async fn a_client_without_tls_is_told_that_it_needs_it() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let tls =
-        TlsContext::for_server(settings(folder.path(), "tls.server.mode=enforcing\n")).unwrap();
+        TlsContext::for_server(settings(directory.path(), "tls.server.mode=enforcing\n")).unwrap();
     let (address, _stop) = serve(&tls).await;
     let client = client(None);
-    let answer = client.invoke(&address, RemotingCommand::request(10), TIMEOUT);
-    let answer = answer.await.unwrap();
-    let remark = answer.remark.unwrap();
+    let response = client.invoke(&address, RemotingCommand::request(10), TIMEOUT);
+    let response = response.await.unwrap();
+    let remark = response.remark.unwrap();
     assert!(remark.contains("only connections with TLS"), "{remark}");
 }
 
@@ -173,15 +173,15 @@ fn each_refused_address_is_named_once_a_minute_and_only_some_of_many() {
 
 #[tokio::test]
 async fn both_sides_check_certificates() {
-    let folder = tempfile::tempdir().unwrap();
-    let (own, other) = (TestCa::new("own"), folder.path().join("other"));
+    let directory = tempfile::tempdir().unwrap();
+    let (own, other) = (TestCa::new("own"), directory.path().join("other"));
     fs::create_dir(&other).unwrap();
     TestCa::new("other").sign(&other, "stranger", 2100);
-    own.sign(folder.path(), "late", 2020);
-    own.sign(folder.path(), "client", 2100);
-    own.sign(folder.path(), "server", 2100);
+    own.sign(directory.path(), "late", 2020);
+    own.sign(directory.path(), "client", 2100);
+    own.sign(directory.path(), "server", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authClient=true\ntls.server.trustCertPath=@/ca.pem\n";
-    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(directory.path(), text)).unwrap();
     assert_eq!(tls.expires(), Some(4_102_444_800));
     let (address, _stop) = serve(&tls).await;
     let checks = "tls.client.authServer=true\ntls.client.trustCertPath=@/ca.pem\n";
@@ -200,34 +200,34 @@ async fn both_sides_check_certificates() {
             "tls.client.certPath=@/other/stranger.pem\ntls.client.keyPath=@/other/stranger.key\n",
         ),
     ] {
-        let client = client_with(folder.path(), &format!("{checks}{text}"));
+        let client = client_with(directory.path(), &format!("{checks}{text}"));
         assert_eq!(echoes(&client, &address, 9).await, welcome, "{text}");
     }
     // A server that the client's authority has not signed.
     let text = "tls.client.certPath=@/client.pem\ntls.client.keyPath=@/client.key\ntls.client.authServer=true\ntls.client.trustCertPath=@/other/ca.pem\n";
-    assert!(!echoes(&client_with(folder.path(), text), &address, 9).await);
+    assert!(!echoes(&client_with(directory.path(), text), &address, 9).await);
 }
 
 #[tokio::test]
 async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let own = TestCa::new("own");
-    own.sign(folder.path(), "server", 2100);
-    own.sign(folder.path(), "slave", 2100);
+    own.sign(directory.path(), "server", 2100);
+    own.sign(directory.path(), "slave", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\ntls.server.authPeers=true\ntls.server.trustCertPath=@/ca.pem\n";
-    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(directory.path(), text)).unwrap();
     let (address, _stop) = serve(&tls).await;
-    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&client_with(directory.path(), ""), &address, 9).await);
     assert!(echoes(&client(None), &address, 9).await);
 
-    let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+    let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
     let slave = TlsContext::from_pem(&PemBundle {
         certificate: read("slave.pem"),
         key: read("slave.key"),
         trust: Some(read("ca.pem")),
     });
     assert_eq!(expires(&read("slave.pem")), Some(4_102_444_800));
-    let stranger = TlsContext::for_client(settings(folder.path(), "tls.enable=true\n"));
+    let stranger = TlsContext::for_client(settings(directory.path(), "tls.enable=true\n"));
     let stranger = stranger.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -268,54 +268,54 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
 
 #[tokio::test]
 async fn new_certificates_are_used_while_connections_live() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let authority = TestCa::new("own");
-    authority.sign(folder.path(), "server", 2100);
+    authority.sign(directory.path(), "server", 2100);
     let text = "tls.server.certPath=@/server.pem\ntls.server.keyPath=@/server.key\n";
-    let tls = TlsContext::for_server(settings(folder.path(), text)).unwrap();
+    let tls = TlsContext::for_server(settings(directory.path(), text)).unwrap();
     let (address, _stop) = serve(&tls).await;
-    let before = client_with(folder.path(), "");
+    let before = client_with(directory.path(), "");
     assert!(echoes(&before, &address, 9).await);
     let connection = before.connection(&address).await.unwrap().id();
     assert!(!tls.refresh().unwrap(), "nothing has changed");
 
     // Only half of the new pair is there.
-    let key = fs::read(folder.path().join("server.key")).unwrap();
-    authority.sign(folder.path(), "server", 2090);
-    let new_key = fs::read(folder.path().join("server.key")).unwrap();
-    fs::write(folder.path().join("server.key"), key).unwrap();
+    let key = fs::read(directory.path().join("server.key")).unwrap();
+    authority.sign(directory.path(), "server", 2090);
+    let new_key = fs::read(directory.path().join("server.key")).unwrap();
+    fs::write(directory.path().join("server.key"), key).unwrap();
     let error = tls.refresh().unwrap_err().to_string();
     assert!(
         error.contains("does not belong to the certificate"),
         "{error}"
     );
     assert_eq!(tls.expires(), Some(4_102_444_800), "the old one is in use");
-    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&client_with(directory.path(), ""), &address, 9).await);
 
-    let new = fs::read(folder.path().join("server.pem")).unwrap();
-    authority.sign(folder.path(), "server", 2020);
+    let new = fs::read(directory.path().join("server.pem")).unwrap();
+    authority.sign(directory.path(), "server", 2020);
     let error = tls.refresh().unwrap_err().to_string();
     assert!(error.contains("has expired"), "{error}");
-    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&client_with(directory.path(), ""), &address, 9).await);
 
-    fs::write(folder.path().join("server.pem"), new).unwrap();
-    fs::write(folder.path().join("server.key"), new_key).unwrap();
+    fs::write(directory.path().join("server.pem"), new).unwrap();
+    fs::write(directory.path().join("server.key"), new_key).unwrap();
     assert!(tls.refresh().unwrap());
     assert_eq!(tls.expires(), Some(3_786_912_000));
-    assert!(echoes(&client_with(folder.path(), ""), &address, 9).await);
+    assert!(echoes(&client_with(directory.path(), ""), &address, 9).await);
     assert!(echoes(&before, &address, 9).await);
     assert_eq!(before.connection(&address).await.unwrap().id(), connection);
 }
 
 #[test]
 fn files_that_cannot_be_used_are_refused_with_a_remedy() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls");
     for name in ["server.pem", "encrypted.key", "plain.key"] {
-        fs::copy(fixtures.join(name), folder.path().join(name)).unwrap();
+        fs::copy(fixtures.join(name), directory.path().join(name)).unwrap();
     }
     let load = |text: &str| {
-        let loaded = TlsContext::for_server(settings(folder.path(), text));
+        let loaded = TlsContext::for_server(settings(directory.path(), text));
         loaded.map_or_else(|error| error.to_string(), |_| String::new())
     };
     let files = "tls.server.certPath=@/server.pem\ntls.server.keyPath=";

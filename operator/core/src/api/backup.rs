@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupSpec {
-    /// Where to save: s3://bucket/folder. Each broker uses the folder NAMESPACE/POD below it.
+    /// Where to save: s3://bucket/directory. Each broker uses the directory NAMESPACE/POD below it.
     #[schemars(
         length(max = 512),
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")

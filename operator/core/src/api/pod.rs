@@ -121,7 +121,7 @@ pub struct ExtraVolume {
 /// Where an additional volume is mounted.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
-    validation = Rule::new("!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')").field_path(".mountPath").message("the folders /etc/rocketmq and /data belong to the operator"),
+    validation = Rule::new("!self.mountPath.startsWith('/etc/rocketmq') && !self.mountPath.startsWith('/data')").field_path(".mountPath").message("the directories /etc/rocketmq and /data belong to the operator"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExtraMount {

@@ -30,7 +30,7 @@ pub const MAX_GROUPS: i32 = 999;
 pub const MAX_REPLICAS_PER_GROUP: i32 = 9;
 /// The most name servers. Every broker registers with each of them.
 pub const MAX_NAME_SERVERS: i32 = 9;
-/// The longest `metadata.name`. With it `<name>-broker-999` has 52 letters. Kubernetes appends a revision hash to a
+/// The longest `metadata.name`. With it `<name>-broker-999` has 52 characters. Kubernetes appends a revision hash to a
 /// StatefulSet's name and stores both in a label, which may have 63.
 pub const MAX_NAME_LENGTH: usize = 41;
 
@@ -61,7 +61,7 @@ pub const MAX_NAME_LENGTH: usize = 41;
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].reason", priority = 1),
     printcolumn(name = "Address", type_ = "string", json_path = ".status.nameServers.address", priority = 1, description = "name-server address for clients"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-    validation = Rule::new("size(self.metadata.name) <= 41").message("metadata.name may have at most 41 letters, so that the names of all objects made from it fit"),
+    validation = Rule::new("size(self.metadata.name) <= 41").message("metadata.name may have at most 41 characters, so that the names of all objects made from it fit"),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name becomes the name of Services: lower-case letters, digits and '-', beginning with a letter"),
     validation = Rule::new("!has(self.spec.broker) || !has(self.spec.broker.storage) || !has(oldSelf.spec.broker) || !has(oldSelf.spec.broker.storage) || quantity(self.spec.broker.storage.size).compareTo(quantity(has(self.status) && has(self.status.brokerVolumeSize) ? self.status.brokerVolumeSize : oldSelf.spec.broker.storage.size)) >= 0")
         .message("spec.broker.storage.size: a volume cannot shrink"),

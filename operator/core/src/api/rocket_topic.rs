@@ -29,7 +29,7 @@ use super::rocket_cluster::RetentionPolicy;
     printcolumn(name = "Status", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.topic) || (size(self.metadata.name) <= 127 && !self.metadata.name.contains('.'))")
-        .message("metadata.name is no name for a topic, which has at most 127 letters and no '.': set spec.topic"),
+        .message("metadata.name is no name for a topic, which has at most 127 characters and no '.': set spec.topic"),
     validation = Rule::new("(has(self.spec.topic) ? self.spec.topic : self.metadata.name) == (has(oldSelf.spec.topic) ? oldSelf.spec.topic : oldSelf.metadata.name)")
         .message("spec.topic cannot be changed, because messages do not move to another topic: create another RocketTopic"),
 )]

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-/// The folders that have the files, in the root of the repository.
+/// The directories that have the files, in the root of the repository.
 const OUTPUT_DIRS: [&str; 2] = ["crds", "charts/rocketcluster-operator/files"];
 
 fn main() -> ExitCode {
@@ -20,8 +20,8 @@ fn main() -> ExitCode {
 fn write() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     for (name, text) in operator_core::api::crd_files()? {
-        for folder in OUTPUT_DIRS {
-            std::fs::write(root.join(folder).join(&name), &text)?;
+        for directory in OUTPUT_DIRS {
+            std::fs::write(root.join(directory).join(&name), &text)?;
         }
     }
     Ok(())

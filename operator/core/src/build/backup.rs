@@ -68,8 +68,11 @@ pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
     }
     args.extend(spec.at.iter().map(|at| format!("--at={at}")));
     args.extend(spec.backup.iter().map(|name| format!("--name={name}")));
-    let resources = cluster.broker.backup.as_ref();
-    let resources = resources.and_then(|(_, backup)| backup.resources.as_ref());
+    let resources = cluster
+        .broker
+        .backup
+        .as_ref()
+        .and_then(|(_, backup)| backup.resources.as_ref());
     let secret = spec.secret_name.as_deref();
     let mut container = container(cluster, RESTORE, image, args, secret, resources);
     // It runs at each start of the pod, also when nothing is left to restore and the Secret is gone.

@@ -83,7 +83,7 @@ pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 /// The operator's version that made a StatefulSet's pod template and configuration.
 pub const ANNOTATION_VERSION: &str = "rocketcluster.io/operator-version";
 /// Fingerprint of the spec that they were made from ([`crate::asked`]).
-pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/asked";
+pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/spec-hash";
 /// The pod template as it was applied. A later version of the operator keeps it until the cluster's turn, and manual
 /// changes are undone with it.
 pub const ANNOTATION_TEMPLATE: &str = "rocketcluster.io/pod-template";
@@ -401,8 +401,8 @@ fn broker_config_map(cluster: &ValidatedCluster, group: i32) -> ConfigMap {
 /// The keys that are set in running brokers of a group.
 pub(crate) fn dynamic_keys(cluster: &ValidatedCluster, group: i32) -> BTreeSet<String> {
     let pods = 0..cluster.broker.replicas(group);
-    let pods = pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal));
-    pods.flat_map(|pod| broker_dynamic(cluster, &pod).into_keys())
+    pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
+        .flat_map(|pod| broker_dynamic(cluster, &pod).into_keys())
         .collect()
 }
 

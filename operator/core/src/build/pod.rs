@@ -160,9 +160,10 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem would restart all
         // brokers at once.
         startup_probe: (!is_console).then(|| probe("http", "/startupz", 1, STARTUP_SECONDS)),
-        readiness_probe: Some(match is_console {
-            true => probe(console::PORT_NAME, "/livez", 2, 2),
-            false => probe("http", "/readyz", 2, 2),
+        readiness_probe: Some(if is_console {
+            probe(console::PORT_NAME, "/livez", 2, 2)
+        } else {
+            probe("http", "/readyz", 2, 2)
         }),
         liveness_probe: Some(probe(
             if is_console {

@@ -62,10 +62,12 @@ pub(super) fn arguments(cluster: &ValidatedCluster) -> Vec<String> {
     };
     let file = |key: &str, name: &str| format!("-Dtls.{key}={TLS_DIR}/{name}");
     let mut arguments = vec![
-        match tls.enforces() {
-            true => ENFORCING.to_owned(),
-            false => PERMISSIVE.to_owned(),
-        },
+        if tls.enforces() {
+            ENFORCING
+        } else {
+            PERMISSIVE
+        }
+        .to_owned(),
         file("server.certPath", CERTIFICATE),
         file("server.keyPath", PRIVATE_KEY),
         "-Dtls.enable=true".to_owned(),
@@ -142,7 +144,7 @@ pub(super) fn environment(cluster: &ValidatedCluster, component: ClusterComponen
         && let Some(tls) = tls(cluster, component)
     {
         variables.push(EnvVar {
-            name: "ROCKETCTL_TLS_FOLDER".to_owned(),
+            name: "ROCKETCTL_TLS_DIR".to_owned(),
             value: Some(TLS_DIR.to_owned()),
             value_from: None,
         });
@@ -229,8 +231,10 @@ fn secret_volume(name: &str, path: &str, secret: &str, only_ca: bool) -> (Volume
 
 /// Whether the broker in this pod refuses requests without a user.
 pub fn enforces_auth(pod: &PodSpec) -> bool {
-    let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());
-    variables.any(|variable| ENFORCE_AUTH_ENV.contains(&variable.name.as_str()))
+    pod.containers
+        .iter()
+        .flat_map(|c| c.env.iter().flatten())
+        .any(|variable| ENFORCE_AUTH_ENV.contains(&variable.name.as_str()))
 }
 
 /// As whom the broker in this pod signs its requests.
@@ -258,16 +262,19 @@ pub fn tls_of(pod: &PodSpec) -> Option<TlsSettings> {
         volume.secret.as_ref()?.secret_name.clone()
     };
     let has = |option: &str| {
-        let mut arguments = pod.containers.iter().flat_map(|c| c.args.iter().flatten());
-        arguments.any(|argument| argument == option)
+        pod.containers
+            .iter()
+            .flat_map(|c| c.args.iter().flatten())
+            .any(|argument| argument == option)
     };
     Some(TlsSettings {
         secret: secret_of(TLS_VOLUME)?,
         extra_ca: secret_of(EXTRA_CA_VOLUME),
         checks: has(VERIFY_PEERS),
-        mode: match has(ENFORCING) {
-            true => SecurityMode::Enforcing,
-            false => SecurityMode::Permissive,
+        mode: if has(ENFORCING) {
+            SecurityMode::Enforcing
+        } else {
+            SecurityMode::Permissive
         },
     })
 }

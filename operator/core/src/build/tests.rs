@@ -141,8 +141,11 @@ fn the_files_of_a_master_and_its_slave() {
     );
     assert_eq!(sync.config_of("demo-broker-1-1").unwrap(), slave);
     let specs = |objects: &ClusterObjects| -> Vec<_> {
-        let sets = objects.stateful_sets.iter();
-        sets.map(|set| set.spec.clone()).collect()
+        objects
+            .stateful_sets
+            .iter()
+            .map(|set| set.spec.clone())
+            .collect()
     };
     assert_eq!(specs(&objects), specs(&sync));
 }
@@ -215,8 +218,10 @@ fn the_objects_of_groups_with_copies() {
         let spec = group.unwrap().spec.clone().unwrap();
         assert_eq!(spec.publish_not_ready_addresses, Some(true));
         let port_of = |ports: &[ServicePort]| {
-            let found = ports.iter().find(|p| p.name.as_deref() == Some(name));
-            found.map(|p| p.port)
+            ports
+                .iter()
+                .find(|p| p.name.as_deref() == Some(name))
+                .map(|p| p.port)
         };
         assert_eq!(port_of(&spec.ports.unwrap()), Some(port));
         let set = objects.stateful_sets.last().unwrap().spec.clone().unwrap();
@@ -315,10 +320,14 @@ fn what_can_never_change_on_a_stateful_set() {
 #[test]
 fn pods_pass_the_restricted_pod_security_standard() {
     let objects = built(json!({"mode": "single-master", "console": {}}));
-    let servers = objects.stateful_sets.into_iter();
-    let servers = servers.map(|set| set.spec.unwrap().template);
-    let console = objects.deployments.into_iter();
-    let console = console.map(|deployment| deployment.spec.unwrap().template);
+    let servers = objects
+        .stateful_sets
+        .into_iter()
+        .map(|set| set.spec.unwrap().template);
+    let console = objects
+        .deployments
+        .into_iter()
+        .map(|deployment| deployment.spec.unwrap().template);
     for template in servers.chain(console) {
         let pod = template.spec.unwrap();
         let security = pod.security_context.unwrap();
@@ -629,8 +638,10 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     let with = |console: Value| built(json!({"mode": "multi-master", "console": console}));
     let without = names_of(&built(json!({"mode": "multi-master"})));
     let new = |objects: &ClusterObjects| -> Vec<String> {
-        let all = names_of(objects).into_iter();
-        all.filter(|name| !without.contains(name)).collect()
+        names_of(objects)
+            .into_iter()
+            .filter(|name| !without.contains(name))
+            .collect()
     };
     let container = |objects: &ClusterObjects| {
         let spec = serde_json::to_value(&objects.deployments[0].spec).unwrap();
@@ -702,9 +713,14 @@ fn grpc_clients_outside_have_a_port_of_their_own() {
         let named = |name: &str| {
             let mut all = objects.services.iter();
             let service = all.find(|s| s.metadata.name.as_deref() == Some(name))?;
-            let ports = service.spec.as_ref()?.ports.as_ref()?.iter();
-            let mut found = ports.map(|port| serde_json::to_value(port).unwrap());
-            found.find(|port| port["targetPort"] == 8082)
+            service
+                .spec
+                .as_ref()?
+                .ports
+                .as_ref()?
+                .iter()
+                .map(|port| serde_json::to_value(port).unwrap())
+                .find(|port| port["targetPort"] == 8082)
         };
         let own = named("demo-broker-0-0");
         let pod = objects.stateful_sets.last().unwrap().spec.as_ref().unwrap();
@@ -751,7 +767,7 @@ fn a_console_has_a_client_certificate_if_it_may_change_the_cluster() {
             "{mode} {allow_changes}"
         );
         assert_eq!(
-            pod.to_string().contains("ROCKETCTL_TLS_FOLDER"),
+            pod.to_string().contains("ROCKETCTL_TLS_DIR"),
             !expected.is_null()
         );
     }

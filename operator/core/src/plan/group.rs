@@ -198,8 +198,12 @@ impl BrokerGroupState {
         let Some(leader) = leader else { return };
         self.commit_offset = Some(leader.commit_offset);
         let ids = |wanted: &dyn Fn(&super::RaftPeerStatus) -> bool| -> Vec<String> {
-            let peers = leader.peers.iter().filter(|peer| wanted(peer));
-            peers.map(|peer| peer.id.clone()).collect()
+            leader
+                .peers
+                .iter()
+                .filter(|peer| wanted(peer))
+                .map(|peer| peer.id.clone())
+                .collect()
         };
         self.elected = Some(RaftGroupState {
             members: ids(&|_| true),

@@ -164,11 +164,11 @@ impl GroupResizer<'_> {
                 continue;
             };
             let is_member = elected.members.contains(&id);
-            let answers = self
+            let responses = self
                 .observed
                 .pod(&broker.pod)
                 .is_some_and(|pod| pod.server.is_some() && !pod.terminating);
-            if !is_member && answers {
+            if !is_member && responses {
                 staged.step = step(
                     MembershipChange::Add {
                         address: raft_address(self.cluster, seen.group, ordinal),

@@ -85,9 +85,9 @@ pub struct ConsumerGroupBacklog {
 }
 
 impl BrokerBacklog {
-    /// Reads the answer of a master. `None` if it has another form.
-    pub fn read(answer: &impl Serialize) -> Option<Self> {
-        serde_json::from_value(serde_json::to_value(answer).ok()?).ok()
+    /// Reads the response of a master. `None` if it has another form.
+    pub fn read(response: &impl Serialize) -> Option<Self> {
+        serde_json::from_value(serde_json::to_value(response).ok()?).ok()
     }
 
     /// What keeps the broker from being removed.
@@ -188,8 +188,12 @@ impl ScalingPlan {
 
 /// The number of groups that exist, or of the highest one if some are missing.
 fn existing_group_count(observed: &ObservedCluster) -> i32 {
-    let groups = observed.groups().map(|group| group + 1);
-    groups.max().unwrap_or(0).min(MAX_GROUPS)
+    observed
+        .groups()
+        .map(|group| group + 1)
+        .max()
+        .unwrap_or(0)
+        .min(MAX_GROUPS)
 }
 
 /// Why a group takes no messages, as its StatefulSet notes it.
@@ -267,8 +271,10 @@ impl ScalingPlanner<'_> {
     }
 
     fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerInventory>), String> {
-        let known = self.known.get(&group).cloned();
-        known.ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
+        self.known
+            .get(&group)
+            .cloned()
+            .ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
     }
 
     /// The masters of these groups, or which one has not answered. Groups that the user has given up do not count.
@@ -288,8 +294,10 @@ impl ScalingPlanner<'_> {
     }
 
     fn is_declared_lost(&self, group: i32) -> bool {
-        let mut pods = self.observed.pods.iter();
-        pods.any(|pod| pod.ignored && names::group_of(&pod.name) == Some(group))
+        self.observed
+            .pods
+            .iter()
+            .any(|pod| pod.ignored && names::group_of(&pod.name) == Some(group))
     }
 
     /// Groups that are wanted again take messages again.
@@ -301,10 +309,13 @@ impl ScalingPlanner<'_> {
 
     fn join(&mut self) {
         let there: BTreeSet<i32> = self.observed.groups().collect();
-        let established = there.iter().filter(|group| {
-            self.cluster.broker.closed.get(group) != Some(&GroupCloseReason::Joining)
-        });
-        let established: Vec<i32> = established.copied().collect();
+        let established: Vec<i32> = there
+            .iter()
+            .filter(|group| {
+                self.cluster.broker.closed.get(group) != Some(&GroupCloseReason::Joining)
+            })
+            .copied()
+            .collect();
         for group in 0..self.wanted {
             if !there.contains(&group) {
                 // All groups of a new cluster begin at the same time, and there is nothing to copy.
@@ -359,8 +370,10 @@ impl ScalingPlanner<'_> {
         let mut groups: BTreeSet<&String> = own.consumer_groups.iter().collect();
         let mut copies = Vec::new();
         for (_, from, other) in others {
-            let new = other.topics.iter();
-            let new = new.filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
+            let new = other
+                .topics
+                .iter()
+                .filter(|(name, topic)| may_spread(name, topic) && topics.insert(name));
             let copy = MetadataCopy {
                 from: from.clone(),
                 to: to.to_owned(),
@@ -419,14 +432,19 @@ impl ScalingPlanner<'_> {
         leaving: Option<&str>,
         groups: &[(i32, String, Arc<BrokerInventory>)],
     ) {
-        let lists = self.observed.pods.iter();
-        let lists = lists.filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic));
-        let queues = groups.iter().filter_map(|(group, _, inventory)| {
-            let queues = inventory.topics.get(topic)?.write_queues;
-            let is_open = recorded_close_reason(self.cluster, self.observed, *group).is_none();
-            (queues > 0 && is_open).then(|| (self.name(*group), queues))
-        });
-        let queues: Vec<(String, i32)> = queues.collect();
+        let lists = self
+            .observed
+            .pods
+            .iter()
+            .filter_map(|pod| pod.server.as_ref()?.order_topics.get(topic));
+        let queues: Vec<(String, i32)> = groups
+            .iter()
+            .filter_map(|(group, _, inventory)| {
+                let queues = inventory.topics.get(topic)?.write_queues;
+                let is_open = recorded_close_reason(self.cluster, self.observed, *group).is_none();
+                (queues > 0 && is_open).then(|| (self.name(*group), queues))
+            })
+            .collect();
         let mut wrong = lists.filter_map(|list| corrected_order_conf(list, leaving, &queues));
         if let Some(list) = wrong.next_back() {
             self.scaling.orders.insert(topic.to_owned(), list);
@@ -438,9 +456,10 @@ impl ScalingPlanner<'_> {
         let own = self.master_of(group);
         let told = own.and_then(|own| {
             let stay = self.masters_of(0..self.wanted)?;
-            match stay.is_empty() {
-                true => Err("no other group answers".to_owned()),
-                false => Ok((own, stay)),
+            if stay.is_empty() {
+                Err("no other group answers".to_owned())
+            } else {
+                Ok((own, stay))
             }
         });
         let is_closed = recorded_close_reason(self.cluster, self.observed, group)
@@ -492,9 +511,11 @@ impl ScalingPlanner<'_> {
         };
         let copies = metadata_to_migrate(&from, &own, &stay);
         let ready = if copies.is_empty() {
-            let topics = self.observed.pods.iter();
-            let topics =
-                topics.flat_map(|pod| pod.server.iter().flat_map(|s| s.order_topics.keys()));
+            let topics = self
+                .observed
+                .pods
+                .iter()
+                .flat_map(|pod| pod.server.iter().flat_map(|s| s.order_topics.keys()));
             for topic in topics.cloned().collect::<BTreeSet<String>>() {
                 self.update_order_topic(&topic, Some(&name), &stay);
             }
@@ -538,17 +559,18 @@ impl ScalingPlanner<'_> {
 
     /// A broker of the group that does not know yet that the group is closed.
     fn writable_broker(&self, group: i32) -> Option<String> {
-        let pods = self.observed.pods.iter();
-        let mut of_group = pods.filter(|pod| names::group_of(&pod.name) == Some(group));
-        let open = of_group.find(|pod| {
-            let server = pod.server.as_ref();
-            server.is_some_and(|s| {
-                s.values
-                    .get(PERMISSION)
-                    .is_none_or(|now| now != PERM_READ_ONLY)
+        self.observed
+            .pods
+            .iter()
+            .filter(|pod| names::group_of(&pod.name) == Some(group))
+            .find(|pod| {
+                pod.server.as_ref().is_some_and(|s| {
+                    s.values
+                        .get(PERMISSION)
+                        .is_none_or(|now| now != PERM_READ_ONLY)
+                })
             })
-        });
-        open.map(|pod| pod.name.clone())
+            .map(|pod| pod.name.clone())
     }
 
     fn remaining_backlog(&self, group: i32) -> Option<BrokerBacklog> {
@@ -578,22 +600,22 @@ fn metadata_to_migrate(
         .iter()
         .filter(|(name, topic)| moves(name, topic))
         .collect();
-    let copies = stay.iter().map(|(_, to, inventory)| {
-        let fewer = topics
-            .iter()
-            .filter(|(name, topic)| queues(name, inventory).is_none_or(|q| q < topic.write_queues));
-        MetadataCopy {
-            from: from.to_owned(),
-            to: to.clone(),
-            topics: fewer.map(|(name, _)| (*name).clone()).collect(),
-            consumer_groups: own
-                .consumer_groups
-                .difference(&inventory.consumer_groups)
-                .cloned()
-                .collect(),
-        }
-    });
-    copies
+    stay.iter()
+        .map(|(_, to, inventory)| {
+            let fewer = topics.iter().filter(|(name, topic)| {
+                queues(name, inventory).is_none_or(|q| q < topic.write_queues)
+            });
+            MetadataCopy {
+                from: from.to_owned(),
+                to: to.clone(),
+                topics: fewer.map(|(name, _)| (*name).clone()).collect(),
+                consumer_groups: own
+                    .consumer_groups
+                    .difference(&inventory.consumer_groups)
+                    .cloned()
+                    .collect(),
+            }
+        })
         .filter(|copy| !copy.topics.is_empty() || !copy.consumer_groups.is_empty())
         .collect()
 }

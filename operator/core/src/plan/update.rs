@@ -77,8 +77,9 @@ fn pinned_settings(
     };
     let there = live_files?;
     // If somebody edited a file, its old content is lost, so this update cannot wait.
-    let noted = annotation(live, ANNOTATION_FILES).into_iter();
-    let noted = noted.flat_map(|list| list.split(','));
+    let noted = annotation(live, ANNOTATION_FILES)
+        .into_iter()
+        .flat_map(|list| list.split(','));
     let is = there.values().map(|text| config_hash(text.as_bytes()));
     if noted.zip(is).any(|(noted, is)| noted != is) {
         return None;

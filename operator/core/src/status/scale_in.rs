@@ -72,9 +72,10 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
         (None, Some(left)) => reasons(left),
         (None, None) => Vec::new(),
     };
-    let reasons = match reasons.is_empty() {
-        true => String::new(),
-        false => format!("; waiting: {}", list(&reasons)),
+    let reasons = if reasons.is_empty() {
+        String::new()
+    } else {
+        format!("; waiting: {}", list(&reasons))
     };
     match scale_in.step {
         ScaleInStep::MovingTopics => {
@@ -104,8 +105,12 @@ fn reasons(left: &BrokerBacklog) -> Vec<String> {
             "no consumer group reads the {messages} messages of topic {topic}"
         ));
     }
-    let online = left.groups.iter().filter(|group| group.online);
-    let online: Vec<String> = online.map(|group| group.name.clone()).collect();
+    let online: Vec<String> = left
+        .groups
+        .iter()
+        .filter(|group| group.online)
+        .map(|group| group.name.clone())
+        .collect();
     if !online.is_empty() {
         reasons.push(format!("consumers are reading ({})", list(&online)));
     }

@@ -16,8 +16,13 @@ fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
 
 /// A broker group with these topics.
 fn broker(name: &str, topics: Value) -> BrokerGroupMetadata {
-    let table = topics.as_object().unwrap().clone().into_iter();
-    let table = table.map(|(name, row)| (name, fields(row))).collect();
+    let table = topics
+        .as_object()
+        .unwrap()
+        .clone()
+        .into_iter()
+        .map(|(name, row)| (name, fields(row)))
+        .collect();
     BrokerGroupMetadata::new(name, Ok(table))
 }
 
@@ -62,8 +67,12 @@ fn changes(plan: &MetadataPlan) -> Vec<String> {
         let differs = |(field, value): &(&String, &Value)| {
             change.before.as_ref().and_then(|b| b.get(*field)) != Some(*value)
         };
-        let fields = change.after.iter().filter(differs);
-        let fields: Vec<String> = fields.map(|(f, v)| format!("{f}={v}")).collect();
+        let fields: Vec<String> = change
+            .after
+            .iter()
+            .filter(differs)
+            .map(|(f, v)| format!("{f}={v}"))
+            .collect();
         format!("{} {}: {}", change.broker, change.name, fields.join(" "))
     };
     plan.changes.iter().map(describe).collect()
@@ -228,8 +237,9 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
     pin_ordered_topics(&mut brokers, &[]);
     let now = |brokers: &[BrokerGroupMetadata]| {
         let plan = plan(MetadataKind::Topic, &declared, brokers, &names(&[]));
-        let changes = plan.changes.into_iter();
-        let changes: Vec<String> = changes
+        let changes: Vec<String> = plan
+            .changes
+            .into_iter()
             .map(|c| format!("{} {}", c.broker, c.name))
             .collect();
         changes

@@ -1,5 +1,5 @@
 //! The controller of backups on request: `RocketBackup`. It asks the sidecar of each group's master until all have saved
-//! their stores. The sidecars keep their part under the name of the object, so a repeated question changes nothing.
+//! their stores. The sidecars keep their part under the name of the object, so a repeated request changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::backup_agent::{BackupAgentClient, BackupRequest};
 use crate::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt, is_not_found};
 
-/// Time until the next question while a backup is being made.
+/// Time until the next request while a backup is being made.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time until the next look if the user has to do something first.
 const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
@@ -129,7 +129,7 @@ async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Resu
             return Ok(Action::requeue(BLOCKED_REQUEUE_INTERVAL));
         }
     };
-    let answers = futures::stream::iter(targets).map(|target| async {
+    let responses = futures::stream::iter(targets).map(|target| async {
         // A group that is saved stays saved if it has another master now.
         let done = status.broker_groups.iter().find(|g| g.name == target.group);
         if let Some(done) = done {
@@ -140,12 +140,12 @@ async fn reconcile_backup(backup: &RocketBackup, shared: &BackupContext) -> Resu
                 BackupProgress::Done { time, bytes },
             ));
         }
-        let answer = request_backup(shared, backup, &namespace, &target).await?;
-        Ok::<_, Error>((target, answer))
+        let response = request_backup(shared, backup, &namespace, &target).await?;
+        Ok::<_, Error>((target, response))
     });
-    let answers: Vec<_> = answers.buffered(IN_FLIGHT).collect().await;
-    let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let status = backups::status_from_progress(backup, &answers, &now());
+    let responses: Vec<_> = responses.buffered(IN_FLIGHT).collect().await;
+    let responses = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let status = backups::status_from_progress(backup, &responses, &now());
     write_status(context, backup, &status).await?;
     Ok(match status.phase {
         Some(BackupPhase::Completed) => requeue_action(&status),
@@ -180,11 +180,11 @@ async fn request_backup(
             .clients
             .secret(namespace, &backup.spec.cluster),
     };
-    let answer = shared
+    let response = shared
         .agents
         .request_backup(&host_port(&ip, BACKUP_PORT), &wish)
         .await;
-    Ok(answer.unwrap_or_else(|why| BackupProgress::Waits(Some(why))))
+    Ok(response.unwrap_or_else(|why| BackupProgress::Waits(Some(why))))
 }
 
 /// Deletes the object when the brokers no longer keep its data.

@@ -28,12 +28,13 @@ impl BackupAgentClient for FakeBackupAgents {
             .or_default()
             .push(wish.clone());
         let is_done = self.done.lock().unwrap().iter().any(|one| one == agent);
-        Box::pin(future::ready(Ok(match is_done {
-            true => BackupProgress::Done {
+        Box::pin(future::ready(Ok(if is_done {
+            BackupProgress::Done {
                 time: 1_000,
                 bytes: 1 << 20,
-            },
-            false => BackupProgress::Waits(None),
+            }
+        } else {
+            BackupProgress::Waits(None)
         })))
     }
 }

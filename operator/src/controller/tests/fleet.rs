@@ -50,8 +50,9 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
 /// shows, so they are left out here. `CLUSTERS=500` tests as many.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
-    let clusters = std::env::var("CLUSTERS").ok();
-    let clusters: u32 = clusters.map_or(10, |number| number.parse().unwrap());
+    let clusters: u32 = std::env::var("CLUSTERS")
+        .ok()
+        .map_or(10, |number| number.parse().unwrap());
     let fake = FakeKube::default();
     let context = fake.context();
     let names: Vec<String> = (0..clusters).map(|n| format!("idle{n}x")).collect();

@@ -29,8 +29,9 @@ fn has_topics(fake: &FakeKube, group: i32, topics: &[(&str, i32)]) {
 fn topics(fake: &FakeKube, group: i32) -> Vec<String> {
     let state = fake.state();
     let tables = state.stores.tables.get(&format!("demo-broker-{group}"));
-    let topics = tables.map(|tables| tables.topics.keys().cloned().collect());
-    topics.unwrap_or_default()
+    tables
+        .map(|tables| tables.topics.keys().cloned().collect())
+        .unwrap_or_default()
 }
 
 fn unread(fake: &FakeKube, group: i32, consumers: &str, messages: i64, online: bool) {

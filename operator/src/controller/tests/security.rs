@@ -18,8 +18,8 @@ fn secret(fake: &FakeKube, name: &str) -> SecretData {
 }
 
 fn secrets(fake: &FakeKube) -> BTreeMap<String, SecretData> {
-    let names = fake.names("secrets").into_iter();
-    names
+    fake.names("secrets")
+        .into_iter()
         .map(|name| (name.clone(), secret(fake, &name)))
         .collect()
 }
@@ -50,8 +50,8 @@ async fn passwords_and_keys_are_made_once_and_are_only_in_secrets() {
         let others = state
             .objects
             .iter()
-            .filter(|((plural, ..), _)| plural != "secrets");
-        let others = others.map(|(_, object)| object.to_string());
+            .filter(|((plural, ..), _)| plural != "secrets")
+            .map(|(_, object)| object.to_string());
         let events = state.events.iter().cloned();
         for text in others.chain(events) {
             // The second line of a key in PEM format begins its secret part.

@@ -1,5 +1,5 @@
 //! Many short runs from random seeds. In each, users change a running cluster, and the operator is disturbed: its process
-//! dies before or after any call, calls fail or lose their answers, its watch is late, and the rest of Kubernetes acts
+//! dies before or after any call, calls fail or lose their responses, its watch is late, and the rest of Kubernetes acts
 //! between two of its calls. Every run must end as if nothing had happened, and no pod may be restarted out of turn.
 //!
 //! `RUNS=n` makes n runs, `SEED=n` repeats one.
@@ -77,15 +77,16 @@ async fn reference_cluster(spec: Value) -> ReferenceCluster {
 /// One topic that all groups have, and one that only two neighbours have.
 fn topics() -> BTreeMap<String, BrokerInventory> {
     let topic = || TopicSummary::new(4, false, &BTreeMap::new());
-    let tables = (0..LARGE).map(|group| {
-        let mut own = BrokerInventory::default();
-        own.topics.insert("everywhere".to_owned(), topic());
-        if group < 2 {
-            own.topics.insert("in-two".to_owned(), topic());
-        }
-        (format!("demo-broker-{group}"), own)
-    });
-    tables.collect()
+    (0..LARGE)
+        .map(|group| {
+            let mut own = BrokerInventory::default();
+            own.topics.insert("everywhere".to_owned(), topic());
+            if group < 2 {
+                own.topics.insert("in-two".to_owned(), topic());
+            }
+            (format!("demo-broker-{group}"), own)
+        })
+        .collect()
 }
 
 async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), String> {

@@ -62,7 +62,7 @@ const MAX_CACHE_ENTRIES: usize = 10_000;
 /// The implementation over RocketMQ's protocol.
 pub struct RemotingMetadataAdmin {
     admin: AdminClient,
-    /// The last answer of each broker. A broker can say in a few bytes that its table has not changed.
+    /// The last response of each broker. A broker can say in a few bytes that its table has not changed.
     known: Arc<Mutex<HashMap<(String, MetadataKind), CachedMetadata>>>,
 }
 
@@ -119,12 +119,12 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             let key = (broker.to_owned(), kind);
             let last = self.cached(&key, names);
             let version = last.as_ref().map(|(version, _)| *version);
-            let answer = self
+            let response = self
                 .admin
                 .settings(broker, table_of(kind), version, |name| names.contains(name))
                 .await
                 .map_err(|error| error.to_string())?;
-            let Some((version, table)) = answer else {
+            let Some((version, table)) = response else {
                 return Ok(last.map(|(_, table)| table).unwrap_or_default());
             };
             if kind == MetadataKind::User {
@@ -157,8 +157,10 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         Box::pin(async move {
             let stats = self.admin.topic_stats(broker, topic).await;
             let stats = stats.map_err(|error| error.to_string())?;
-            let filled = stats.offset_table.iter();
-            let filled = filled.filter(|(_, offsets)| offsets.max_offset > offsets.min_offset);
+            let filled = stats
+                .offset_table
+                .iter()
+                .filter(|(_, offsets)| offsets.max_offset > offsets.min_offset);
             Ok(filled
                 .map(|(queue, _)| queue.queue_id + 1)
                 .max()

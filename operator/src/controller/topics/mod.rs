@@ -486,7 +486,7 @@ async fn read(
     let mut in_use = BTreeMap::new();
     if let (MetadataKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
         for topic in topics::shrinking(declared, table) {
-            // Without an answer, the queues stay.
+            // Without a response, the queues stay.
             if let Ok(queues) = shared.brokers.queues_in_use(address, &topic).await {
                 in_use.insert(topic, queues);
             }
@@ -590,8 +590,11 @@ async fn write_status<K: KubeMetadataResource>(
         return Ok(());
     };
     let stalled = |status: &MetadataResourceStatus| {
-        let found = status.conditions.iter().find(|c| c.type_ == STALLED);
-        found.map(|c| (c.reason.clone(), c.message.clone()))
+        status
+            .conditions
+            .iter()
+            .find(|c| c.type_ == STALLED)
+            .map(|c| (c.reason.clone(), c.message.clone()))
     };
     if let Some((reason, message)) = stalled(status)
         && declaration.status.as_ref().and_then(stalled).is_none()

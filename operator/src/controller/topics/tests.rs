@@ -41,8 +41,10 @@ impl FakeMetadataAdmin {
     /// Name and write queues of each topic of a broker.
     fn has(&self, broker: &str) -> Vec<String> {
         let tables = self.tables.lock().unwrap();
-        let table = tables.get(broker).into_iter().flatten();
-        table
+        tables
+            .get(broker)
+            .into_iter()
+            .flatten()
             .map(|(name, row)| {
                 format!(
                     "{name}={}",
@@ -72,8 +74,10 @@ impl MetadataAdmin for FakeMetadataAdmin {
         names: &'a BTreeSet<String>,
     ) -> BoxFuture<'a, Result<MetadataTable, String>> {
         let all = self.answer(broker, |table| {
-            let rows = table.iter().filter(|(name, _)| names.contains(*name));
-            rows.map(|(name, row)| (name.clone(), row.clone()))
+            table
+                .iter()
+                .filter(|(name, _)| names.contains(*name))
+                .map(|(name, row)| (name.clone(), row.clone()))
                 .collect()
         });
         Box::pin(future::ready(all))

@@ -38,7 +38,7 @@ pub(crate) struct ProducerRow {
     pub(crate) brokers: Vec<String>,
 }
 
-/// All producers by group. `tables`: the answers, by broker name.
+/// All producers by group. `tables`: the responses, by broker name.
 pub(crate) fn producers(
     tables: &BTreeMap<String, &ProducerTableInfo>,
 ) -> BTreeMap<String, Vec<ProducerRow>> {

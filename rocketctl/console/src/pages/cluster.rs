@@ -122,8 +122,8 @@ pub(crate) fn page(
         Some((address.clone(), end))
     });
     let elections = addresses()
-        .filter_map(|address| Some((address.clone(), answered(address)?.election.clone()?)));
-    let elections = elections.collect();
+        .filter_map(|address| Some((address.clone(), answered(address)?.election.clone()?)))
+        .collect();
     let mut standings = combine(table, &ends.collect());
     apply_dledger_status(&mut standings, &elections);
 
@@ -159,8 +159,9 @@ pub(crate) fn page(
     page.groups
         .sort_by(|a, b| (&a.cluster, &a.name).cmp(&(&b.cluster, &b.name)));
     let sum = |figure: fn(&BrokerRow) -> Option<f64>| {
-        let masters = page.groups.iter().map(|group| &group.brokers);
-        masters
+        page.groups
+            .iter()
+            .map(|group| &group.brokers)
             .filter_map(|brokers| brokers.iter().find(|b| b.id == 0))
             .map(figure)
             .sum()

@@ -147,11 +147,12 @@ pub(crate) fn findings(evidence: &DiagnosisInput<'_>) -> Vec<DiagnosisFinding> {
             found.push(finding("filtered", Note, FILTERED, values));
         }
     }
-    let retries = evidence
+    let retries: i64 = evidence
         .queues
         .iter()
-        .filter(|queue| queue.queue.topic.starts_with(RETRY_PREFIX));
-    let retries: i64 = retries.map(|queue| queue.lag).sum();
+        .filter(|queue| queue.queue.topic.starts_with(RETRY_PREFIX))
+        .map(|queue| queue.lag)
+        .sum();
     if retries > 0 {
         found.push(finding("retrying", Note, RETRYING, [retries.to_string()]));
     }

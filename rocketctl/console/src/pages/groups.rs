@@ -105,8 +105,10 @@ pub(crate) fn queues<'a>(
         .flat_map(|(known, now)| {
             now.stats.offset_table.iter().map(move |(queue, offsets)| {
                 let lag = offsets.lag();
-                let before = known.before.as_ref();
-                let before = before.and_then(|(_, old)| old.stats.offset_table.get(queue));
+                let before = known
+                    .before
+                    .as_ref()
+                    .and_then(|(_, old)| old.stats.offset_table.get(queue));
                 QueueProgressRow {
                     queue: queue.clone(),
                     consumer_offset: offsets.consumer_offset,
@@ -146,18 +148,25 @@ pub(crate) fn lag(progress: &[&Cached<ConsumeProgress>]) -> ConsumerLag {
     let lag: i64 = queues.iter().map(|queue| queue.lag).sum();
     let waits: Option<Vec<i64>> = queues.iter().map(|queue| queue.lag_ms).collect();
     let consumed = |progress: &ConsumeProgress| -> i64 {
-        let offsets = progress.stats.offset_table.values();
-        offsets.map(|offset| offset.consumer_offset).sum()
+        progress
+            .stats
+            .offset_table
+            .values()
+            .map(|offset| offset.consumer_offset)
+            .sum()
     };
     let behind = |progress: &ConsumeProgress| admin::consumer_lag(&progress.stats);
     let change = |figure: &dyn Fn(&ConsumeProgress) -> i64| -> Option<f64> {
-        let each = progress.iter().zip(&now).map(|(known, now)| {
-            let (at, before) = known.before.as_ref()?;
-            // The lag may shrink, so the rate of a counter does not fit.
-            let seconds = (known.at_ms - at) as f64 / 1000.0;
-            (seconds >= 0.5).then(|| (figure(now) - figure(before)) as f64 / seconds)
-        });
-        each.sum()
+        progress
+            .iter()
+            .zip(&now)
+            .map(|(known, now)| {
+                let (at, before) = known.before.as_ref()?;
+                // The lag may shrink, so the rate of a counter does not fit.
+                let seconds = (known.at_ms - at) as f64 / 1000.0;
+                (seconds >= 0.5).then(|| (figure(now) - figure(before)) as f64 / seconds)
+            })
+            .sum()
     };
     let lag_change = change(&behind);
     let outs = progress.iter().zip(&now).map(|(known, now)| {

@@ -346,7 +346,7 @@ impl ReverseQueueCursor {
         while self.read.is_empty() && self.next > self.first {
             let begin = (self.next - batch).max(self.first);
             let mut at = begin;
-            // An answer may have fewer messages than it was asked for.
+            // A response may have fewer messages than it was asked for.
             while at < self.next {
                 let most = i32::try_from(self.next - at).unwrap_or(i32::MAX);
                 let (found, head) = admin

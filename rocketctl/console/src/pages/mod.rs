@@ -1,4 +1,4 @@
-//! The data of each page, as plain functions over the answers of name servers and brokers. What a broker has not
+//! The data of each page, as plain functions over the responses of name servers and brokers. What a broker has not
 //! answered is `None`, never 0.
 
 pub(crate) mod clients;

@@ -62,9 +62,9 @@ pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessages
         half_topic: HALF_TOPIC,
         ..PendingMessagesPage::default()
     };
-    for (name, answers) in brokers {
-        let (report, held) = match answers {
-            Ok(answers) => answers,
+    for (name, responses) in brokers {
+        let (report, held) = match responses {
+            Ok(responses) => responses,
             Err(refused) => {
                 page.missing.add(name, *refused);
                 page.transactions.push(PendingTransactionsRow {
@@ -96,17 +96,17 @@ pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessages
         }
     }
     let complete = page.missing.silent.is_empty();
-    let topics = topics.into_iter().filter(|(_, messages)| *messages > 0);
     let topics: Vec<TimerTopicRow> = topics
+        .into_iter()
+        .filter(|(_, messages)| *messages > 0)
         .map(|(name, messages)| TimerTopicRow {
             name: name.to_owned(),
             messages: complete.then_some(messages),
         })
         .collect();
-    let levels = levels
-        .into_iter()
-        .filter(|(_, (_, messages))| *messages > 0);
     let levels: Vec<DelayLevelRow> = levels
+        .into_iter()
+        .filter(|(_, (_, messages))| *messages > 0)
         .map(|(level, (delay, messages))| DelayLevelRow {
             level,
             delay,
@@ -122,21 +122,21 @@ pub(crate) fn page(brokers: &[(String, MasterResponses<'_>)]) -> PendingMessages
 /// The messages of each level that wait. A broker tells the progress of a level, as
 /// `scheduleMessageOffset_LEVEL=DELIVERED,END`, only when it has delivered one of its messages.
 fn waiting(report: &BrokerReport, held: &PendingMessageStats) -> impl Iterator<Item = (u32, i64)> {
-    let queues = held
-        .levels
+    held.levels
         .iter()
-        .flat_map(|levels| levels.offset_table.iter());
-    queues.filter_map(|(queue, offsets)| {
-        let level = u32::try_from(queue.queue_id).ok()? + 1;
-        let key = format!("scheduleMessageOffset_{level}");
-        let delivered = report
-            .figures
-            .get(&key)
-            .and_then(|value| value.split(',').next());
-        let delivered = delivered.and_then(|text| text.parse().ok()).unwrap_or(0);
-        let waiting = offsets.max_offset - offsets.min_offset.max(delivered);
-        Some((level, waiting.max(0)))
-    })
+        .flat_map(|levels| levels.offset_table.iter())
+        .filter_map(|(queue, offsets)| {
+            let level = u32::try_from(queue.queue_id).ok()? + 1;
+            let key = format!("scheduleMessageOffset_{level}");
+            let delivered = report
+                .figures
+                .get(&key)
+                .and_then(|value| value.split(',').next())
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0);
+            let waiting = offsets.max_offset - offsets.min_offset.max(delivered);
+            Some((level, waiting.max(0)))
+        })
 }
 
 #[cfg(test)]
@@ -201,8 +201,11 @@ mod tests {
         let levels = vec![level(2, Some("5s"), None), level(4, None, None)];
         assert_eq!(partly.levels, Some(levels));
         assert_eq!(partly.topics, Some(vec![topic(None)]));
-        let undecided = partly.transactions.iter();
-        let undecided: Vec<_> = undecided.map(|row| (&*row.broker, row.at_most)).collect();
+        let undecided: Vec<_> = partly
+            .transactions
+            .iter()
+            .map(|row| (&*row.broker, row.at_most))
+            .collect();
         assert_eq!(undecided, [("c", None), ("d", None)]);
         assert_eq!(partly.missing.silent, ["c", "d"]);
         assert_eq!(partly.missing.refused, ["d"]);

@@ -179,8 +179,11 @@ async fn resend_one(
     let (_, message) = read(visit, look, &place)
         .await
         .map_err(|problem| problem.to_string())?;
-    let origin = message.properties.get(property::RETRY_TOPIC).cloned();
-    let origin = origin.ok_or("The message does not say which topic it came from.")?;
+    let origin = message
+        .properties
+        .get(property::RETRY_TOPIC)
+        .cloned()
+        .ok_or("The message does not say which topic it came from.")?;
     let target = if for_all {
         origin.clone()
     } else {

@@ -50,11 +50,10 @@ pub(super) async fn list(visit: RequestContext) -> Response {
         let connections: Option<Vec<_>> =
             members.iter().map(|known| known.value.as_deref()).collect();
         let clients = connections.map(|connections| {
-            let clients = connections
+            connections
                 .into_iter()
                 .flatten()
-                .flat_map(|c| &c.connection_set);
-            clients
+                .flat_map(|c| &c.connection_set)
                 .map(|client| &client.client_id)
                 .collect::<BTreeSet<_>>()
                 .len()
@@ -86,17 +85,17 @@ async fn page(look: &CacheReader, name: &str) -> Result<groups::GroupDetailPage,
             look.group_config(address, name),
         )
     });
-    let answers = join_all(each).await;
-    let each = masters.iter().zip(&answers);
+    let responses = join_all(each).await;
+    let each = masters.iter().zip(&responses);
     let missing = MissingBrokers::of(each.map(|((broker, _), (progress, ..))| (broker, progress)));
     let configs: Vec<_> = masters
         .iter()
-        .zip(&answers)
+        .zip(&responses)
         .filter_map(|((broker, _), (.., config))| {
             Some((broker, config.value.as_deref()?.as_ref()?))
         })
         .collect();
-    let progress: Vec<_> = answers.iter().map(|(progress, ..)| progress).collect();
+    let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
     let mut queues = groups::queues(progress.iter().copied());
     if configs.is_empty() && queues.is_empty() && missing.silent.is_empty() {
         return Err(PageError::not_found(format!(
@@ -107,12 +106,12 @@ async fn page(look: &CacheReader, name: &str) -> Result<groups::GroupDetailPage,
     // Where each client is connected, and what the group subscribes to.
     let connections: Vec<(&String, &ConsumerConnection)> = masters
         .iter()
-        .zip(&answers)
+        .zip(&responses)
         .filter_map(|((_, address), (_, members, _))| {
             Some((address, members.value.as_deref()?.as_ref()?))
         })
         .collect();
-    let known = answers
+    let known = responses
         .iter()
         .any(|(_, members, _)| members.value.is_some());
     let mut clients: BTreeMap<&String, &String> = BTreeMap::new();
@@ -153,8 +152,11 @@ async fn page(look: &CacheReader, name: &str) -> Result<groups::GroupDetailPage,
     groups::assign(&mut queues, &reports);
 
     let first = connections.iter().map(|(_, connection)| *connection).next();
-    let disabled = configs.iter().filter(|(_, config)| !config.consume_enable);
-    let disabled: Vec<String> = disabled.map(|(broker, _)| (*broker).clone()).collect();
+    let disabled: Vec<String> = configs
+        .iter()
+        .filter(|(_, config)| !config.consume_enable)
+        .map(|(broker, _)| (*broker).clone())
+        .collect();
     let subscriptions: Vec<_> = subscriptions.into_values().collect();
     let findings = diagnosis::findings(&diagnosis::DiagnosisInput {
         now_ms: now_ms(),
@@ -323,8 +325,11 @@ pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestConte
         Ok(known) => known,
         Err(problem) => return problem.show(&visit),
     };
-    let topics = known.queues.iter().map(|queue| queue.queue.topic.clone());
-    let topics: BTreeSet<String> = topics.collect();
+    let topics: BTreeSet<String> = known
+        .queues
+        .iter()
+        .map(|queue| queue.queue.topic.clone())
+        .collect();
     let first = || topics.iter().find(|topic| !topic.starts_with(RETRY_PREFIX));
     let topic = match visit.get("topic") {
         "" => first().cloned().unwrap_or_default(),

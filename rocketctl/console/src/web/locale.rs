@@ -227,8 +227,10 @@ impl DisplayLocale {
             let reader = self.clone();
             templates.add_filter(name, move |value: Value| {
                 let known = !matches!(value.kind(), ValueKind::None | ValueKind::Undefined);
-                let shown = known.then(|| show(&reader, &value)).flatten();
-                shown.unwrap_or_else(|| unknown(&reader))
+                known
+                    .then(|| show(&reader, &value))
+                    .flatten()
+                    .unwrap_or_else(|| unknown(&reader))
             });
         };
         add("num", |_, value| {

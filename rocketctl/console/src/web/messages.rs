@@ -48,11 +48,10 @@ struct MessageSearchPage {
 
 /// All readable queues of a topic, with the address of a broker.
 pub(super) fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
-    let brokers = route
+    route
         .queue_datas
         .iter()
-        .filter_map(|data| Some((data, select_broker_addr(route, &data.broker_name)?)));
-    brokers
+        .filter_map(|data| Some((data, select_broker_addr(route, &data.broker_name)?)))
         .flat_map(|(data, address)| {
             // Queues that producers no longer write to may still have messages.
             let count = data.read_queue_nums.max(data.write_queue_nums);
@@ -514,8 +513,8 @@ mod tests {
             topic: "orders".to_owned(),
             ..MessageSearchPage::default()
         };
-        let answer = stream_results(visit, &route, page, wanted);
-        let page = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+        let response = stream_results(visit, &route, page, wanted);
+        let page = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         let page = String::from_utf8(page.to_vec()).unwrap();
         let parts = [
             "<!doctype html>",
@@ -527,8 +526,8 @@ mod tests {
             "</html>",
         ];
         let places = parts.map(|part| {
-            let found = page.find(part);
-            found.unwrap_or_else(|| panic!("{part} is not in {page}"))
+            page.find(part)
+                .unwrap_or_else(|| panic!("{part} is not in {page}"))
         });
         assert!(places.is_sorted(), "{page}");
     }

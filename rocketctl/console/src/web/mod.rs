@@ -68,7 +68,7 @@ struct AppState {
 }
 
 /// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is that of each
-/// question.
+/// request.
 pub async fn serve(
     listener: TcpListener,
     admin: AdminClient,
@@ -212,7 +212,7 @@ fn is_local(host: &str, known: &BTreeSet<String>) -> bool {
     name == "localhost" || name.ends_with(".localhost") || known.contains(name)
 }
 
-/// Headers of all answers: nothing but the console's own files is loaded, and no other site shows its pages in a frame.
+/// Headers of all responses: nothing but the console's own files is loaded, and no other site shows its pages in a frame.
 async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
     let headers = response.headers_mut();

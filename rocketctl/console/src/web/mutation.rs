@@ -94,8 +94,10 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 impl VerifiedForm {
     /// A field as it was sent; blank if it is missing.
     pub(super) fn exact(&self, name: &str) -> &str {
-        let field = self.0.iter().find(|(field, _)| field == name);
-        field.map_or("", |(_, value)| value)
+        self.0
+            .iter()
+            .find(|(field, _)| field == name)
+            .map_or("", |(_, value)| value)
     }
 }
 
@@ -106,8 +108,11 @@ impl MutationRequest {
     }
 
     pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let fields = self.form.0.iter().filter(move |(field, _)| field == name);
-        fields.map(|(_, value)| value.trim())
+        self.form
+            .0
+            .iter()
+            .filter(move |(field, _)| field == name)
+            .map(|(_, value)| value.trim())
     }
 
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {

@@ -70,10 +70,13 @@ pub(super) async fn waiting(visit: RequestContext) -> Response {
         )
     });
     let known = join_all(asked).await;
-    let answers = masters.into_iter().zip(&known).map(|((name, _), known)| {
-        let answers = known.0.value.as_deref().zip(known.1.value.as_deref());
+    let responses = masters.into_iter().zip(&known).map(|((name, _), known)| {
+        let responses = known.0.value.as_deref().zip(known.1.value.as_deref());
         let refused = known.0.refused || known.1.refused;
-        (name, answers.ok_or(refused))
+        (name, responses.ok_or(refused))
     });
-    visit.show("waiting.html", &pending::page(&answers.collect::<Vec<_>>()))
+    visit.show(
+        "waiting.html",
+        &pending::page(&responses.collect::<Vec<_>>()),
+    )
 }

@@ -110,8 +110,9 @@ impl ProxyUserCache {
             all.clear();
         }
         let same = all.get(user).filter(|e| e.credentials == credentials);
-        let viewer = same.map(|entry| entry.viewer.clone());
-        let viewer = viewer.unwrap_or_else(|| UserContext::new(app, &credentials, true));
+        let viewer = same
+            .map(|entry| entry.viewer.clone())
+            .unwrap_or_else(|| UserContext::new(app, &credentials, true));
         let entry = ProxyUserEntry {
             credentials,
             viewer: viewer.clone(),

@@ -86,7 +86,7 @@ impl SessionStore {
         Some(session.viewer.clone())
     }
 
-    /// All sessions of a user share the answers of the brokers.
+    /// All sessions of a user share the responses of the brokers.
     fn of(&self, credentials: &Credentials) -> Option<UserContext> {
         self.find(|_, session| session.credentials == *credentials)
     }
@@ -106,8 +106,10 @@ impl SessionStore {
         };
         let mut all = self.all.lock();
         if all.len() >= MAX_SESSIONS {
-            let oldest = all.iter().min_by_key(|(_, session)| session.used);
-            let oldest = oldest.map(|(key, _)| key.clone());
+            let oldest = all
+                .iter()
+                .min_by_key(|(_, session)| session.used)
+                .map(|(key, _)| key.clone());
             oldest.and_then(|key| all.remove(&key));
         }
         all.insert(key.clone(), session);
@@ -208,18 +210,18 @@ async fn authenticate(
     let asked = masters
         .iter()
         .map(|(_, address)| admin.sign_in(address, credentials.clone()));
-    let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    if answers.contains(&SignInOutcome::Known) {
+    let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    if responses.contains(&SignInOutcome::Known) {
         let begun = app.sessions.begin(app, credentials);
         return begun
             .map_err(|error| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
     }
-    if answers.contains(&SignInOutcome::Refused) {
+    if responses.contains(&SignInOutcome::Refused) {
         tokio::time::sleep(FAILED_LOGIN_DELAY).await;
         let why = "The brokers do not know this user with this password.";
         return Err(PageError::new(StatusCode::UNAUTHORIZED, why));
     }
-    let why = if answers.is_empty() {
+    let why = if responses.is_empty() {
         "No broker answers, so nobody can sign in."
     } else {
         "The brokers serve everybody (authenticationEnabled is off), so nobody can sign in."

@@ -112,24 +112,26 @@ impl ConsumerOffsetManager {
     /// With light queues (`enableLmq`), all offsets are in another file (upstream `LmqConsumerOffsetManager`). Reads the
     /// file that was written last, so that no offset goes back when the key is changed.
     pub fn load_of_two(
-        folder: &Path,
+        directory: &Path,
         has_light_queues: bool,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, config_file::ConfigFileError> {
         let [plain, split] =
-            ["consumerOffset.json", "lmqConsumerOffset.json"].map(|name| folder.join(name));
-        let (path, other) = match has_light_queues {
-            true => (split, plain),
-            false => (plain, split),
+            ["consumerOffset.json", "lmqConsumerOffset.json"].map(|name| directory.join(name));
+        let (path, other) = if has_light_queues {
+            (split, plain)
+        } else {
+            (plain, split)
         };
         let written = |path: &Path| {
             std::fs::metadata(path)
                 .and_then(|data| data.modified())
                 .ok()
         };
-        let source = match written(&other) > written(&path) {
-            true => &other,
-            false => &path,
+        let source = if written(&other) > written(&path) {
+            &other
+        } else {
+            &path
         };
         let wrapper = config_file::read(source)?;
         Ok(Self {
@@ -166,8 +168,11 @@ impl ConsumerOffsetManager {
     pub fn replace(&self, wrapper: ConsumerOffsetSerializeWrapper) {
         let mut table: HashMap<Box<str>, OffsetsByTopic> = HashMap::new();
         let mut own = wrapper.slave_commit_table.unwrap_or_default();
-        let light = wrapper.lmq_offset_table.unwrap_or_default().into_iter();
-        let light = light.map(|(key, offset)| (key, QueueOffsets::from([(0, offset)])));
+        let light = wrapper
+            .lmq_offset_table
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(key, offset)| (key, QueueOffsets::from([(0, offset)])));
         for (key, offsets) in wrapper.offset_table.into_iter().chain(light) {
             let Some((topic, group)) = split_key(&key) else {
                 tracing::warn!(
@@ -209,7 +214,7 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Updates a slave's table from its master's (43). `seen` is the master's previous answer, see [`merge::offsets`].
+    /// Updates a slave's table from its master's (43). `seen` is the master's previous response, see [`merge::offsets`].
     /// The offsets that groups have pulled here are kept.
     pub fn sync_from_master(
         &self,
@@ -508,8 +513,10 @@ impl ConsumerOffsetManager {
     /// Topics for which the group has committed offsets.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
         let groups = self.groups.read();
-        let topics = groups.get(group).into_iter().flatten();
-        topics
+        groups
+            .get(group)
+            .into_iter()
+            .flatten()
             .filter(|(_, cell)| !cell.offsets.lock().committed.is_empty())
             .map(|(topic, _)| topic.to_string())
             .collect()
@@ -574,7 +581,7 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The JSON of the file and of the answer to 43. Queue ids are integers without quotes, as fastjson writes them.
+    /// The JSON of the file and of the response to 43. Queue ids are integers without quotes, as fastjson writes them.
     pub fn encode(&self) -> String {
         self.encode_after("", usize::MAX).0
     }
@@ -739,18 +746,18 @@ mod tests {
     use super::*;
 
     fn manager() -> (tempfile::TempDir, ConsumerOffsetManager) {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let manager = ConsumerOffsetManager::load(
-            folder.path().join("config/consumerOffset.json"),
+            directory.path().join("config/consumerOffset.json"),
             Arc::new(SystemClock),
         )
         .unwrap();
-        (folder, manager)
+        (directory, manager)
     }
 
     #[test]
     fn what_was_committed_is_answered_and_survives_a_restart() {
-        let (folder, manager) = manager();
+        let (directory, manager) = manager();
         assert_eq!(manager.query("G", "T", 0), None);
         assert_eq!(manager.commit("G", "T", 0, 5), OffsetCommitOutcome::Stored);
         manager.commit("G", "T", 1, 7);
@@ -765,7 +772,7 @@ mod tests {
         manager.persist(&saver);
         assert!(saver.flush());
         let again = ConsumerOffsetManager::load(
-            folder.path().join("config/consumerOffset.json"),
+            directory.path().join("config/consumerOffset.json"),
             Arc::new(SystemClock),
         )
         .unwrap();
@@ -781,7 +788,7 @@ mod tests {
 
     #[test]
     fn what_a_slave_kept_comes_back_and_what_is_newer_here_stays() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.commit("G", "T", 1, 7);
         manager.commit("H", "T", 0, 2);
@@ -799,7 +806,7 @@ mod tests {
 
     #[test]
     fn offsets_beyond_the_end_of_their_queues_are_taken_back_once() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         for (group, topic, queue, offset) in [
             ("G", "T", 0, 100),
             ("H", "T", 0, 5),
@@ -841,7 +848,7 @@ mod tests {
 
     #[test]
     fn the_shape_is_that_of_5_3_3_with_bare_integer_keys() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.commit("G", "T", 1, 7);
         let text = manager.encode();
@@ -854,7 +861,7 @@ mod tests {
 
     #[test]
     fn a_slave_tells_with_each_part_what_was_committed_to_it() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         manager.commit("G", "A", 0, 5);
         manager.set_role(false);
         manager.commit("G", "A", 0, 6);
@@ -874,8 +881,8 @@ mod tests {
 
     #[test]
     fn a_file_of_4_9_is_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("consumerOffset.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("consumerOffset.json");
         std::fs::write(
             &path,
             "{\n\t\"offsetTable\":{\n\t\t\"T@G\":{0:5,1:7\n\t\t},\"odd\":{0:1}\n\t}\n}",
@@ -890,7 +897,7 @@ mod tests {
 
     #[test]
     fn a_reset_is_given_once_and_holds_off_commits_until_then() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 50);
         manager.assign_reset("G", "T", 0, 3);
         assert_eq!(
@@ -905,7 +912,7 @@ mod tests {
 
     #[test]
     fn removing_and_cloning() {
-        let (_folder, manager) = manager();
+        let (_directory, manager) = manager();
         manager.commit("G", "T", 0, 5);
         manager.clone_offset("G", "H", "T");
         assert_eq!(manager.query("H", "T", 0), Some(5));

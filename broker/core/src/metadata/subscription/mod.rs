@@ -56,9 +56,10 @@ impl SubscriptionGroupManager {
         clock: Arc<dyn Clock>,
         agreement: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<SubscriptionGroupWrapper> = match agreement.starts_empty() {
-            true => None,
-            false => config_file::read(&path)?,
+        let stored: Option<SubscriptionGroupWrapper> = if agreement.starts_empty() {
+            None
+        } else {
+            config_file::read(&path)?
         };
         let mut tables = SubscriptionGroupTables::from(stored.unwrap_or_default());
         tables.add_system_groups();
@@ -172,8 +173,12 @@ impl SubscriptionGroupManager {
     /// All groups except the system groups with their default settings, which each broker creates itself.
     pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
         let inner = self.inner.read();
-        let rows = inner.groups.values().map(|config| inner.row(config));
-        rows.filter(|row| !is_as_made(row)).collect()
+        inner
+            .groups
+            .values()
+            .map(|config| inner.row(config))
+            .filter(|row| !is_as_made(row))
+            .collect()
     }
 
     /// The text of the file for these groups and this broker's system groups.
@@ -305,7 +310,7 @@ impl SubscriptionGroupManager {
         self.inner.read().data_version
     }
 
-    /// The answer to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201).
+    /// The response to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201).
     pub fn wrapper(&self) -> SubscriptionGroupWrapper {
         self.inner.read().wrapper()
     }
@@ -434,10 +439,10 @@ mod tests {
     use super::*;
     use crate::committer::LocalFileCommitter;
 
-    fn manager(folder: &std::path::Path) -> SubscriptionGroupManager {
+    fn manager(directory: &std::path::Path) -> SubscriptionGroupManager {
         let saver = Arc::new(ConfigFileWriter::start().unwrap());
         SubscriptionGroupManager::load(
-            folder.join("subscriptionGroup.json"),
+            directory.join("subscriptionGroup.json"),
             Arc::clone(&saver),
             Arc::new(store::SystemClock),
             Arc::new(LocalFileCommitter::new(saver)),
@@ -447,15 +452,15 @@ mod tests {
 
     #[test]
     fn groups_are_created_on_demand_only_when_allowed_and_survive_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = manager(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let first = manager(directory.path());
         assert!(first.find_or_create("G", false).is_none());
         assert!(first.find_or_create("CID_RMQ_SYS_x", false).is_some());
         assert!(first.find_or_create("bad group", true).is_none());
         assert_eq!(first.find_or_create("G", true).unwrap().retry_max_times, 16);
         assert_eq!(first.delete("CID_RMQ_SYS_x", false), Ok(true));
         assert!(first.saver.flush());
-        let second = manager(folder.path());
+        let second = manager(directory.path());
         assert!(second.find("G").is_some());
         assert!(second.find("CID_RMQ_SYS_x").is_none());
         assert!(second.find("TOOLS_CONSUMER").is_some());
@@ -464,10 +469,10 @@ mod tests {
 
     #[test]
     fn a_file_of_4_9_is_read_with_defaults_for_what_it_lacks() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let text = "{\n\t\"dataVersion\":{\n\t\t\"counter\":3,\n\t\t\"timestamp\":1700000000000\n\t},\n\t\"subscriptionGroupTable\":{\n\t\t\"G\":{\n\t\t\t\"brokerId\":0,\n\t\t\t\"consumeBroadcastEnable\":false,\n\t\t\t\"consumeEnable\":true,\n\t\t\t\"consumeFromMinEnable\":false,\n\t\t\t\"groupName\":\"G\",\n\t\t\t\"notifyConsumerIdsChangedEnable\":true,\n\t\t\t\"retryMaxTimes\":5,\n\t\t\t\"retryQueueNums\":2,\n\t\t\t\"whichBrokerWhenConsumeSlowly\":1\n\t\t}\n\t}\n}";
-        std::fs::write(folder.path().join("subscriptionGroup.json"), text).unwrap();
-        let manager = manager(folder.path());
+        std::fs::write(directory.path().join("subscriptionGroup.json"), text).unwrap();
+        let manager = manager(directory.path());
         let group = manager.find("G").unwrap();
         assert_eq!(
             (

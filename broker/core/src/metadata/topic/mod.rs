@@ -224,9 +224,10 @@ impl Topic {
 /// The name in the statistics. All light queues are counted together, because there may be very many (upstream
 /// `LmqBrokerStatsManager`).
 fn stats_name(name: &str) -> &str {
-    match store::is_light_queue(name) {
-        true => store::LIGHT_QUEUE_PREFIX,
-        false => name,
+    if store::is_light_queue(name) {
+        store::LIGHT_QUEUE_PREFIX
+    } else {
+        name
     }
 }
 
@@ -278,9 +279,10 @@ impl TopicConfigManager {
         registrar: Registrar,
         agreement: Arc<dyn MetadataCommitter>,
     ) -> Result<Self, config_file::ConfigFileError> {
-        let stored: Option<TopicsFile> = match agreement.starts_empty() {
-            true => None,
-            false => config_file::read(&path)?,
+        let stored: Option<TopicsFile> = if agreement.starts_empty() {
+            None
+        } else {
+            config_file::read(&path)?
         };
         let stored = stored.unwrap_or_default();
         let mut topics = TopicSet::with_capacity(stored.topic_config_table.len());
@@ -465,7 +467,7 @@ impl TopicConfigManager {
         }
         let mut topics = TopicSet::with_capacity(configs.len());
         for (name, mut config) in configs {
-            // The name is used for a folder.
+            // The name is used for a directory.
             if let Err(reason) = validate_name(&name) {
                 tracing::warn!(topic = name, reason, "ignored a topic of the master");
                 continue;
@@ -557,10 +559,11 @@ impl TopicConfigManager {
     /// All topics except the system topics, which each broker creates itself.
     pub fn rows(&self) -> Vec<TopicConfig> {
         let table = self.table.load();
-        let rows = table
+        table
             .iter()
-            .filter(|t| !self.system.iter().any(|s| s == t.name()));
-        rows.map(|t| t.config.clone()).collect()
+            .filter(|t| !self.system.iter().any(|s| s == t.name()))
+            .map(|t| t.config.clone())
+            .collect()
     }
 
     /// The text of the file for these topics and this broker's system topics.
@@ -726,9 +729,10 @@ fn topic(name: &str, queues: i32, perm: i32) -> TopicConfig {
 
 /// The template for automatically created topics. Without the inherit permission it creates none.
 fn template(config: &BrokerConfig) -> TopicConfig {
-    let inherits = match config.auto_create_topic_enable {
-        true => perm::INHERIT,
-        false => 0,
+    let inherits = if config.auto_create_topic_enable {
+        perm::INHERIT
+    } else {
+        0
     };
     topic(
         AUTO_CREATE_TOPIC_KEY_TOPIC,
@@ -860,7 +864,7 @@ mod tests {
     use crate::committer::LocalFileCommitter;
 
     struct TopicManagerFixture {
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
         saver: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
         _pending: crate::registrar::RegistrarReceiver,
@@ -872,7 +876,7 @@ mod tests {
         fn new() -> Self {
             let (registrar, pending) = Registrar::new();
             Self {
-                folder: tempfile::tempdir().unwrap(),
+                directory: tempfile::tempdir().unwrap(),
                 saver: Arc::new(ConfigFileWriter::start().unwrap()),
                 _pending: pending,
                 registrar,
@@ -885,7 +889,7 @@ mod tests {
         }
 
         fn load(&self) -> TopicConfigManager {
-            let path = self.folder.path().join("topics.json");
+            let path = self.directory.path().join("topics.json");
             let clock = Arc::new(SystemClock);
             TopicConfigManager::load(
                 path,

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handle_has_the_original_form() {
+    fn a_handle_has_upstream_form() {
         let text = "0 1795223598248 60000 0 1 broker-a 1 2";
         let handle: ReceiptHandle = text.parse().unwrap();
         assert_eq!(handle.to_string(), text);

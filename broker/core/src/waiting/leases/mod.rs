@@ -131,8 +131,9 @@ impl LeaseTableLoader {
     /// All queues, with group and topic.
     pub fn queues(&mut self) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueueLeases)> {
         self.0.iter_mut().flat_map(|((group, topic), queues)| {
-            let queues = queues.iter_mut();
-            queues.map(|(id, queue)| (&**group, &**topic, *id, queue))
+            queues
+                .iter_mut()
+                .map(|(id, queue)| (&**group, &**topic, *id, queue))
         })
     }
 }

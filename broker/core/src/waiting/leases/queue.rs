@@ -35,7 +35,7 @@ pub struct LeasedBatch {
 /// What a batch of an ordered queue has in addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OrderedBatchInfo {
-    /// Chosen by the consumer. It repeats the id if it did not get the answer.
+    /// Chosen by the consumer. It repeats the id if it did not get the response.
     pub attempt: Box<str>,
     /// How many times each message was handed out before. Empty if never.
     pub repeats: Box<[u16]>,
@@ -87,8 +87,10 @@ impl LeasedBatch {
 
     fn repeats(&self, bit: usize) -> u16 {
         let order = self.order.as_deref();
-        let repeats = order.and_then(|order| order.repeats.get(bit));
-        repeats.copied().unwrap_or(0)
+        order
+            .and_then(|order| order.repeats.get(bit))
+            .copied()
+            .unwrap_or(0)
     }
 }
 
@@ -187,8 +189,8 @@ impl QueueLeases {
 
     /// Number of messages on lease.
     pub fn messages(&self) -> u64 {
-        let batches = self.batches.values();
-        batches
+        self.batches
+            .values()
             .map(|batch| u64::from(batch.open.count_ones()))
             .sum()
     }
@@ -202,8 +204,10 @@ impl QueueLeases {
             }
             floor = floor.min(batch.first(id.start));
         }
-        let moved = self.moved.iter().map(|(_, lowest)| *lowest);
-        moved.fold(floor, i64::min)
+        self.moved
+            .iter()
+            .map(|(_, lowest)| *lowest)
+            .fold(floor, i64::min)
     }
 
     /// Whether the message was handed out and is not on lease any more.

@@ -216,14 +216,13 @@ impl<'a> LeaseRecordReader<'a> {
         let open = u32::from_be_bytes(self.array()?);
         let next = self.long()?;
         let distances = self.list(|fields| fields.array().map(u32::from_be_bytes))?;
-        let order = match is_ordered {
-            true => {
-                let repeats = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
-                let length = self.byte()?;
-                let attempt = self.text(length.into())?.into();
-                Some(Box::new(OrderedBatchInfo { attempt, repeats }))
-            }
-            false => None,
+        let order = if is_ordered {
+            let repeats = self.list(|fields| fields.array().map(u16::from_be_bytes))?;
+            let length = self.byte()?;
+            let attempt = self.text(length.into())?.into();
+            Some(Box::new(OrderedBatchInfo { attempt, repeats }))
+        } else {
+            None
         };
         // Offsets near the highest number could not be added up.
         let fits = (0..=i64::MAX / 2).contains(&id.start) && open != 0;

@@ -113,7 +113,7 @@ fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
     queue.apply(&change.unwrap());
     assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Taken);
     assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Taken);
-    // The consumer did not get the answer.
+    // The consumer did not get the response.
     let again = vec![(0, 0), (1, 0), (2, 0)];
     assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
     let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
@@ -436,8 +436,10 @@ impl LeaseSimulation {
                     );
                 }
                 let queue = &self.queues[&id];
-                let released = offsets.iter().map(|at| queue.release(batch, *at).unwrap());
-                let released: Vec<LeaseChange> = released.collect();
+                let released: Vec<LeaseChange> = offsets
+                    .iter()
+                    .map(|at| queue.release(batch, *at).unwrap())
+                    .collect();
                 self.change(id, &released);
                 let end = self.log.len() as u64;
                 self.queues.get_mut(&id).unwrap().moved(offsets[0], end);

@@ -59,12 +59,12 @@ pub struct PullJob {
     pub filter: SubscriptionFilter,
     /// How long it may wait for a message.
     pub suspend: Option<Duration>,
-    /// Broker ids that the answer suggests for the next pull: `(if the consumer is slow, otherwise)`.
+    /// Broker ids that the response suggests for the next pull: `(if the consumer is slow, otherwise)`.
     pub suggest: (i64, i64),
 }
 
 impl PullJob {
-    /// What the answer repeats from the request.
+    /// What the response repeats from the request.
     pub fn reply_key(&self) -> ReplyKey {
         ReplyKey {
             opaque: self.opaque,
@@ -88,7 +88,7 @@ impl PullJob {
 
 /// A waiting pull.
 pub struct SuspendedPull {
-    /// The connection for the answer.
+    /// The connection for the response.
     pub connection: Arc<Connection>,
     /// The pull.
     pub job: PullJob,

@@ -102,9 +102,10 @@ fn what_only_the_last_group_has_is_created_elsewhere_before_it_is_closed() {
     ] {
         let next = plan(&two, &observed(&three, &topics));
         assert_eq!(copies(&next), expected, "{topics:?}");
-        let step = match expected.is_empty() {
-            true => ScaleInStep::Draining,
-            false => ScaleInStep::MovingTopics,
+        let step = if expected.is_empty() {
+            ScaleInStep::Draining
+        } else {
+            ScaleInStep::MovingTopics
         };
         assert_eq!(removal(&next), (step, 3), "{topics:?}");
         assert_eq!(permission(&next, "demo-broker-2-0"), !expected.is_empty());

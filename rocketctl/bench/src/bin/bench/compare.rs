@@ -1,4 +1,4 @@
-//! The command `bench compare`: runs Apache RocketMQ ("the original") and our broker in turns (A B A B …) with the same
+//! The command `bench compare`: runs Apache RocketMQ (upstream) and our broker in turns (A B A B …) with the same
 //! load, and prints the medians of the paired ratios. Some rows measure only our broker and have absolute bars.
 
 use std::cell::RefCell;
@@ -33,7 +33,7 @@ pub(crate) struct CompareArgs {
     /// Seconds of each run.
     #[arg(long, default_value_t = 5.0)]
     pub(super) duration: f64,
-    /// Most seconds of load on the original before a measurement. Its speed grows until the JIT has compiled the
+    /// Most seconds of load on upstream before a measurement. Its speed grows until the JIT has compiled the
     /// important code.
     #[arg(long, default_value_t = 180.0)]
     pub(super) warmup: f64,
@@ -50,13 +50,13 @@ pub(crate) struct CompareArgs {
     /// Number of kills and of leadership transfers in the row `failover`.
     #[arg(long, default_value_t = 20)]
     pub(super) kills: usize,
-    /// A folder on a slow device, for the row `throttled`.
+    /// A directory on a slow device, for the row `throttled`.
     #[arg(long)]
     pub(super) throttled_dir: Option<PathBuf>,
     /// Write the results into this Markdown file, between the marks of each row.
     #[arg(long)]
     write: Option<PathBuf>,
-    /// Folder for the servers' stores (15 GB at most by default). Default: a temporary folder.
+    /// Directory for the servers' stores (15 GB at most by default). Default: a temporary directory.
     #[arg(long)]
     work_dir: Option<PathBuf>,
 }
@@ -64,9 +64,9 @@ pub(crate) struct CompareArgs {
 /// One block of results. Its name is also in the marks of the Markdown file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Scenario {
-    /// Sends with ASYNC_FLUSH, a new one for each answer: TPS, broker CPU per message, p50, p99.
+    /// Sends with ASYNC_FLUSH, a new one for each response: TPS, broker CPU per message, p50, p99.
     Send,
-    /// 5,000 sends a second, independent of the answers: p50, p99.
+    /// 5,000 sends a second, independent of the responses: p50, p99.
     Open,
     /// TPS with SYNC_FLUSH at 1x1, 16x1, 64x1.
     SyncFlush,
@@ -82,7 +82,7 @@ pub(super) enum Scenario {
     Memory,
     /// Sends that are signed, with the accounts of `plain_acl.yml`.
     Signed,
-    /// Sends over TLS 1.3; the original encrypts with OpenSSL.
+    /// Sends over TLS 1.3; upstream encrypts with OpenSSL.
     Tls,
     /// Start, reload and memory with 10,000 users that have 100,000 permissions, for both kinds of access control.
     Access,
@@ -111,7 +111,7 @@ pub(super) enum Scenario {
     FirstSecond,
     /// User instructions, system calls and thread switches per message (valgrind, strace).
     Cost,
-    /// SYNC_MASTER with a slave, compared with the original's, and with our own ASYNC_MASTER.
+    /// SYNC_MASTER with a slave, compared with upstream's, and with our own ASYNC_MASTER.
     SyncMaster,
     /// A dledger group of three.
     Dledger,
@@ -153,26 +153,26 @@ const ALL: [Scenario; 26] = [
 /// Seconds at the beginning of each run that are not measured.
 const SHORT_WARMUP: f64 = 1.0;
 
-/// Seconds of each run while the original warms up.
+/// Seconds of each run while upstream warms up.
 const WARMING_RUN: f64 = 3.0;
 /// This many consecutive runs are compared with the same number before them.
 const WARM_RUNS: usize = 4;
-/// The original counts as warm when it got faster by less than this share.
+/// Upstream counts as warm when it got faster by less than this share.
 const WARMUP_TOLERANCE: f64 = 0.02;
 
-/// The part of the disk that must be free to compare brokers: that of the original deletes files above 75 %.
+/// The part of the disk that must be free to compare brokers: that of upstream deletes files above 75 %.
 const MIN_FREE_DISK: f64 = 0.25;
 /// The same to count what our broker does, which refuses sends above 90 %.
 const MIN_FREE_DISK_FOR_CHECK: f64 = 0.12;
 
-/// Settings and folders of a run.
+/// Settings and directories of a run.
 pub(super) struct BenchContext<'a> {
     pub(super) args: &'a CompareArgs,
     pub(super) dir: PathBuf,
     /// The part of the disk that must be free.
     least_free: f64,
     cache: PathBuf,
-    /// How long the original was warmed up for each load; this is printed with the table.
+    /// How long upstream was warmed up for each load; this is printed with the table.
     warmed: RefCell<Vec<String>>,
 }
 
@@ -294,9 +294,10 @@ impl ComparedMetric {
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
     ensure!((1..=50).contains(&args.pairs), "--pairs: 1 to 50");
     ensure!((1..=1_000).contains(&args.kills), "--kills: 1 to 1,000");
-    let rows: Vec<Scenario> = match args.rows.contains(&Scenario::All) {
-        true => ALL.to_vec(),
-        false => args.rows.clone(),
+    let rows: Vec<Scenario> = if args.rows.contains(&Scenario::All) {
+        ALL.to_vec()
+    } else {
+        args.rows.clone()
     };
     if let Some(file) = &args.write {
         let text =
@@ -343,7 +344,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs a measurement of our broker alone, in a folder of its own.
+/// Runs a measurement of our broker alone, in a directory of its own.
 pub(super) fn for_check<T>(
     args: &CheckArgs,
     measure: impl FnOnce(&BenchContext<'_>) -> Result<T>,
@@ -454,7 +455,7 @@ impl BenchContext<'_> {
         )
     }
 
-    /// Starts only our servers, in another folder.
+    /// Starts only our servers, in another directory.
     pub(super) fn start_in(&self, dir: &Path, extra: &str) -> Result<BenchCluster> {
         servers::start(
             BrokerImplementation::Ours,
@@ -541,7 +542,7 @@ impl BenchContext<'_> {
         Ok(measures.iter().map(|m| m.line(label, &pairs)).collect())
     }
 
-    /// Puts load on the original until it gets no faster, and returns a text with the time that this took.
+    /// Puts load on upstream until it gets no faster, and returns a text with the time that this took.
     fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<String> {
         let mut costs = Vec::new();
         loop {
@@ -579,7 +580,7 @@ impl BenchContext<'_> {
         );
         let warmed = self.warmed.take();
         if !warmed.is_empty() {
-            let _ = writeln!(t, "The original: {}.\n", warmed.join("; "));
+            let _ = writeln!(t, "Upstream: {}.\n", warmed.join("; "));
         }
         let _ = writeln!(
             t,

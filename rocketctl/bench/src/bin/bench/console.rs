@@ -25,9 +25,9 @@ const WATCHED: Duration = Duration::from_secs(60);
 pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let dir = bench.dir.join("ours");
     for broker in 0..BROKERS {
-        let folder = dir.join(format!("b{broker}/store/config"));
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join("topics.json"), topics(broker).to_string())?;
+        let directory = dir.join(format!("b{broker}/store/config"));
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join("topics.json"), topics(broker).to_string())?;
     }
     let servers = bench.start(
         BrokerImplementation::Ours,

@@ -112,7 +112,7 @@ const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenableProperty
 /// Pulls that wait while sends are counted, and how long they would wait.
 const WAITING: u32 = 10_000;
 const WAIT: Duration = Duration::from_secs(3_600);
-/// Other work of the broker, and the number of answers in one write, can only increase a count. So a count that is too high is measured again.
+/// Other work of the broker, and the number of responses in one write, can only increase a count. So a count that is too high is measured again.
 const TRIES: usize = 3;
 /// Messages to pull: with [`CONF`] all of them are still in the memory of the broker.
 const TO_PULL: u64 = 8_000;

@@ -21,7 +21,7 @@ use super::servers::{BenchCluster, BrokerImplementation, DeploymentMode};
 
 const SENDERS: usize = 4;
 const BODY: &[u8] = &[b'x'; 1024];
-/// A send without an answer after this time is tried at another broker.
+/// A send without a response after this time is tried at another broker.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause of a sender that was refused.
 const RETRY_AFTER: Duration = Duration::from_millis(2);
@@ -59,8 +59,11 @@ impl SenderTasks {
         loop {
             let first = {
                 let acknowledged = self.seen.acknowledged.lock();
-                let later = acknowledged.iter().filter(|(begun, _)| *begun >= then);
-                later.map(|(_, ended)| *ended).min()
+                acknowledged
+                    .iter()
+                    .filter(|(begun, _)| *begun >= then)
+                    .map(|(_, ended)| *ended)
+                    .min()
             };
             if let Some(first) = first {
                 return Ok(first - then);
@@ -82,8 +85,10 @@ impl SenderTasks {
             .collect();
         ends.sort();
         let last = ends.last().copied().unwrap_or_else(Instant::now);
-        let gaps = ends.windows(2).map(|pair| pair[1] - pair[0]);
-        gaps.max().unwrap_or_else(|| last.elapsed())
+        ends.windows(2)
+            .map(|pair| pair[1] - pair[0])
+            .max()
+            .unwrap_or_else(|| last.elapsed())
     }
 
     async fn stop(self) -> Result<()> {
@@ -114,8 +119,8 @@ async fn send_loop(brokers: Vec<String>, seen: Arc<SharedSenderState>) {
     while !seen.stop.load(Ordering::Relaxed) {
         let to = seen.to.load(Ordering::Relaxed);
         let begun = Instant::now();
-        let answer = client.invoke(&brokers[to], message(), SEND_TIMEOUT).await;
-        if answer.is_ok_and(|a| a.code == response_code::SUCCESS) {
+        let response = client.invoke(&brokers[to], message(), SEND_TIMEOUT).await;
+        if response.is_ok_and(|a| a.code == response_code::SUCCESS) {
             seen.acknowledged.lock().push((begun, Instant::now()));
             continue;
         }

@@ -40,7 +40,7 @@ fn main() {
     std::process::exit(1);
 }
 
-/// Measures the release build of our servers in the folder of this program, or in ROCKETCLUSTER_BIN.
+/// Measures the release build of our servers in the directory of this program, or in ROCKETCLUSTER_BIN.
 #[cfg(target_os = "linux")]
 #[derive(clap::Parser, Debug)]
 #[command(name = "bench", max_term_width = 120)]

@@ -56,7 +56,7 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     Ok(lines)
 }
 
-/// The row `transactions`: sends half messages and commits each of them, and waits for both answers.
+/// The row `transactions`: sends half messages and commits each of them, and waits for both responses.
 pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
@@ -101,7 +101,7 @@ pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
 }
 
 pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    /// These messages fit into our tail ring and into the original's page cache: more than 20 MiB of the log.
+    /// These messages fit into our tail ring and into upstream's page cache: more than 20 MiB of the log.
     const MESSAGES: u64 = 16_000;
     let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
@@ -247,7 +247,7 @@ fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Durati
 
 /// The topic of the rows for clients of 5.x.
 const POPPED: &str = "Popped";
-/// By default the original refuses requests that waited 200 ms for a thread, which happens on a busy machine.
+/// By default upstream refuses requests that waited 200 ms for a thread, which happens on a busy machine.
 const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
 
 /// The row `grpc`.
@@ -429,7 +429,7 @@ pub(super) fn memory(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     Ok(vec![
         line("RSS right after the start", original_idle, idle, 25.0),
         line(
-            "anonymous RSS after 100x1 and 100x8 (the original: 2 GiB heap)",
+            "anonymous RSS after 100x1 and 100x8 (upstream: 2 GiB heap)",
             original_loaded,
             loaded,
             120.0,
@@ -448,13 +448,13 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         "accounts:\n- {{accessKey: {}, secretKey: {}, defaultTopicPerm: PUB|SUB}}\n",
         user.access_key, user.secret_key
     );
-    // The original looks for the file in its home folder.
-    let folder = bench.dir.join("original/b0/home/conf");
-    fs::create_dir_all(&folder)?;
-    fs::write(folder.join("plain_acl.yml"), accounts)?;
+    // Upstream looks for the file in its home directory.
+    let directory = bench.dir.join("original/b0/home/conf");
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("plain_acl.yml"), accounts)?;
     let conf = format!("{ASYNC}aclEnable=true\n");
     let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, &conf)?;
-    let conf = format!("{conf}aclConfigPath={}\n", folder.display());
+    let conf = format!("{conf}aclConfigPath={}\n", directory.display());
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
     for servers in [&original, &ours] {
         let unsigned = load::accepts_sends(servers.broker);
@@ -479,7 +479,7 @@ pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Tls, ASYNC)?;
         ensure!(
             original.log()?.contains("Using OpenSSL provider"),
-            "the original uses Java's own TLS, which is slower"
+            "upstream uses Java's own TLS, which is slower"
         );
         lines.extend(bench.pairs(
             &format!("sends with TLS 1.3 {connections}x{window}"),
@@ -530,8 +530,8 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         Ok(())
     };
 
-    let folder = bench.dir.join("accounts");
-    fs::create_dir_all(&folder)?;
+    let directory = bench.dir.join("accounts");
+    fs::create_dir_all(&directory)?;
     let accounts = |count: usize| {
         let mut text = String::from("accounts:\n");
         for n in 0..count {
@@ -541,12 +541,12 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
                 "- {{accessKey: client-{n}, secretKey: {SECRET}, topicPerms: [{topics}]}}\n"
             );
         }
-        fs::write(folder.join("plain_acl.yml"), text)
+        fs::write(directory.join("plain_acl.yml"), text)
     };
     accounts(USERS)?;
     let conf = format!(
         "{ASYNC}aclEnable=true\naclConfigPath={}\n",
-        folder.display()
+        directory.display()
     );
     let mut ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, &conf)?;
     let change = || Ok(accounts(USERS + 1)?);
@@ -625,7 +625,7 @@ pub(super) fn start(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let cold = median(cold.iter().map(ms));
     Ok(vec![
         ResultRow::at_most(
-            format!("cold start, empty store (ours: to registered, median of {STARTS}; the original: to open port, once)"),
+            format!("cold start, empty store (ours: to registered, median of {STARTS}; upstream: to open port, once)"),
             cold,
             "ms",
             50.0,
@@ -817,7 +817,7 @@ pub(super) fn throttled(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         .args
         .throttled_dir
         .as_ref()
-        .context("--throttled-dir names no folder on a slow device")?;
+        .context("--throttled-dir names no directory on a slow device")?;
     let ours = bench.start_in(&dir.join("ours"), ASYNC)?;
     let report = load::run(&Workload {
         warmup: Duration::from_secs(1),
@@ -943,7 +943,7 @@ pub(super) fn dledger(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     )?;
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Dledger, SYNC)?;
     lines.extend(bench.pairs(
-        "dledger group of 3, ours with SYNC_FLUSH on all, the original without, 64x1",
+        "dledger group of 3, ours with SYNC_FLUSH on all, upstream without, 64x1",
         [&original, &ours],
         &|servers| sends(servers, 64, 1),
         &[ComparedMetric::tps(3.0)],
@@ -1020,15 +1020,15 @@ fn with_admin_as<T>(
             ..ClientConfig::default()
         });
         let admin = AdminClient::new(client.clone(), "");
-        let answer = ask(&admin, &servers.broker.to_string()).await;
+        let response = ask(&admin, &servers.broker.to_string()).await;
         client.shutdown().await;
-        answer
+        response
     })
 }
 
-/// Asks the kernel to drop the files of a folder from the page cache, so that they are read from disk again.
-fn drop_page_cache(folder: &Path) -> Result<()> {
-    for entry in fs::read_dir(folder)? {
+/// Asks the kernel to drop the files of a directory from the page cache, so that they are read from disk again.
+fn drop_page_cache(directory: &Path) -> Result<()> {
+    for entry in fs::read_dir(directory)? {
         let file = File::open(entry?.path())?;
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
     }

@@ -1,4 +1,4 @@
-//! Starts the servers of a comparison: the original from Maven Central, or ours. There can be a single broker, a master
+//! Starts the servers of a comparison: upstream from Maven Central, or ours. There can be a single broker, a master
 //! with a slave, or a dledger group.
 
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use bench::load;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The poms with the original's servers. They are part of the program, so that the command also works outside a checkout.
+/// The poms with upstream's servers. They are part of the program, so that the command also works outside a checkout.
 const POM: &str = include_str!("../../../java/pom.xml");
 const PROXY_POM: &str = include_str!("../../../java/proxy.xml");
 /// Number of brokers in a dledger group.
@@ -26,17 +26,17 @@ const MEMBERS: usize = 3;
 const PORT_STEP: u16 = 100;
 /// Distance from a broker's port to the port of its dledger member.
 const GROUP_PORT: u16 = 30;
-/// The original's main class.
+/// Upstream's main class.
 const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup";
-/// The encryption that Netty 4.1.65 of the original 4.9.7 can use instead of Java's.
+/// The encryption that Netty 4.1.65 of upstream 4.9.7 can use instead of Java's.
 const OPENSSL: &str = "io.netty:netty-tcnative-boringssl-static:2.0.39.Final";
-/// The settings of TLS in a broker's folder.
+/// The settings of TLS in a broker's directory.
 const TLS_FILE: &str = "tls.properties";
 /// Distance from a broker's port to its port for HTTP.
 const HTTP_PORT: u16 = 2;
 /// Distance from the name server's port to that of the console.
 const CONSOLE_PORT: u16 = 4;
-/// Distance from a broker's port to its port for gRPC, and to another one that only the original's proxy needs.
+/// Distance from a broker's port to its port for gRPC, and to another one that only upstream's proxy needs.
 const GRPC_PORT: u16 = 40;
 const PROXY_PORT: u16 = 41;
 
@@ -62,9 +62,9 @@ impl BrokerImplementation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeploymentMode {
     Alone,
-    /// One broker with a port for gRPC. The original is version 5.3.3, whose proxy runs in the same process.
+    /// One broker with a port for gRPC. Upstream is version 5.3.3, whose proxy runs in the same process.
     Grpc,
-    /// One broker with a certificate. The original encrypts with OpenSSL, which is faster than Java's own TLS.
+    /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's own TLS.
     Tls,
     /// So many masters with names of their own (ours only).
     Masters(usize),
@@ -96,7 +96,7 @@ pub(super) struct BenchCluster {
     /// The broker that accepts sends.
     pub(super) broker: SocketAddr,
     at: usize,
-    /// Start time of the last broker: from its process to its registration (ours) or to its open port (the original).
+    /// Start time of the last broker: from its process to its registration (ours) or to its open port (upstream).
     pub(super) started_in: Duration,
 }
 
@@ -145,7 +145,7 @@ impl BenchCluster {
         Ok(sum)
     }
 
-    /// Folder of the stores.
+    /// Directory of the stores.
     pub(super) fn store(&self) -> PathBuf {
         self.dir.join(format!("b{}", self.at)).join("store")
     }
@@ -164,7 +164,7 @@ impl BenchCluster {
         SocketAddr::new(self.broker.ip(), self.broker.port() + GRPC_PORT)
     }
 
-    /// Addresses of all brokers, in the order of their folders.
+    /// Addresses of all brokers, in the order of their directories.
     pub(super) fn brokers(&self) -> Vec<SocketAddr> {
         let first = self.side.ports().0;
         (0..self.brokers.len())
@@ -326,16 +326,16 @@ fn broker_conf(
     conf + extra
 }
 
-/// The command for one of our programs, from ROCKETCLUSTER_BIN or from the folder of this program.
+/// The command for one of our programs, from ROCKETCLUSTER_BIN or from the directory of this program.
 fn rocketcluster_command(name: &str) -> Result<Command> {
-    let folder = match std::env::var_os("ROCKETCLUSTER_BIN") {
-        Some(folder) => PathBuf::from(folder),
+    let directory = match std::env::var_os("ROCKETCLUSTER_BIN") {
+        Some(directory) => PathBuf::from(directory),
         None => std::env::current_exe()?.with_file_name(""),
     };
-    let program = folder.join(name);
+    let program = directory.join(name);
     ensure!(
         program.is_file(),
-        "{} does not exist. Build it with `cargo build --release -p broker -p namesrv -p rocketctl`, or set ROCKETCLUSTER_BIN to its folder",
+        "{} does not exist. Build it with `cargo build --release -p broker -p namesrv -p rocketctl`, or set ROCKETCLUSTER_BIN to its directory",
         program.display()
     );
     Ok(Command::new(program))
@@ -349,7 +349,7 @@ fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
         && ready(side.ports().0 + PORT_STEP * n as u16 + HTTP_PORT)
 }
 
-/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a folder of its own
+/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a directory of its own
 /// in `dir`, which is deleted at the end. `wrap` is put before our broker's command line.
 pub(super) fn start(
     side: BrokerImplementation,
@@ -522,7 +522,7 @@ impl BenchCluster {
     fn has_records(&self, n: usize, mode: DeploymentMode) -> bool {
         let store = self.dir.join(format!("b{n}")).join("store");
         let log = match mode {
-            // The original stores a dledger log in a folder with the name of its member.
+            // Upstream stores a dledger log in a directory with the name of its member.
             DeploymentMode::Dledger => return true,
             _ => store.join("commitlog"),
         };
@@ -564,22 +564,22 @@ pub(super) fn time_up(dir: &Path) -> Result<Duration> {
 }
 
 fn ready(http_port: u16) -> bool {
-    http_get(http_port, "/readyz").is_ok_and(|answer| is_ok(&answer))
+    http_get(http_port, "/readyz").is_ok_and(|response| is_ok(&response))
 }
 
-fn is_ok(answer: &[u8]) -> bool {
-    answer.get(8..12) == Some(b" 200")
+fn is_ok(response: &[u8]) -> bool {
+    response.get(8..12) == Some(b" 200")
 }
 
-/// The answer of a server on this machine, with its headers.
+/// The response of a server on this machine, with its headers.
 fn http_get(port: u16, path: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-    // An answer to HTTP/1.0 is not cut into chunks, and ends with the connection.
+    // A response to HTTP/1.0 is not cut into chunks, and ends with the connection.
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    Ok(answer)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    Ok(response)
 }
 
 /// A console that shows the servers.
@@ -612,7 +612,7 @@ impl Drop for ConsoleProcess {
     }
 }
 
-/// Downloads the original's jars with Maven into `jars`, if they are not there yet.
+/// Downloads upstream's jars with Maven into `jars`, if they are not there yet.
 fn upstream_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
     let jars = jars.to_owned();
     if jars.join("done").exists() {
@@ -632,7 +632,7 @@ fn upstream_jars(jars: &Path, pom: &str) -> Result<PathBuf> {
 }
 
 fn maven(command: &mut Command) -> Result<()> {
-    eprintln!("fetching the original's jars through Maven, once …");
+    eprintln!("fetching upstream's jars through Maven, once …");
     let status = command
         .stdout(Stdio::null())
         .status()
@@ -641,7 +641,7 @@ fn maven(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// The command for the original's proxy and broker in one process. The broker has the port `port`.
+/// The command for upstream's proxy and broker in one process. The broker has the port `port`.
 fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> Result<Command> {
     let settings = home.join("proxy.json");
     fs::write(
@@ -665,7 +665,7 @@ fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> R
     Ok(command)
 }
 
-/// Writes a certificate, and the settings that name it, into a broker's folder.
+/// Writes a certificate, and the settings that name it, into a broker's directory.
 fn write_certificate(home: &Path) -> Result<()> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let (certificate, key) = (home.join("tls.crt"), home.join("tls.key"));
@@ -679,18 +679,18 @@ fn write_certificate(home: &Path) -> Result<()> {
     Ok(fs::write(home.join(TLS_FILE), settings)?)
 }
 
-/// The command for the original's broker with TLS. It logs which encryption it uses.
+/// The command for upstream's broker with TLS. It logs which encryption it uses.
 fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
-    let folder = jars.join("openssl");
-    if !folder.exists() {
+    let directory = jars.join("openssl");
+    if !directory.exists() {
         maven(
             Command::new("mvn")
                 .args(["-q", "-B", "dependency:copy"])
                 .arg(format!("-Dartifact={OPENSSL}"))
-                .arg(format!("-DoutputDirectory={}", folder.display())),
+                .arg(format!("-DoutputDirectory={}", directory.display())),
         )?;
     }
-    let command = java(jars, home, heap, Some(&folder), BROKER_CLASS)?;
+    let command = java(jars, home, heap, Some(&directory), BROKER_CLASS)?;
     fs::write(
         home.join("home/conf/logback_broker.xml"),
         r#"<configuration>
@@ -703,8 +703,8 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// The command for a server of the original with this heap size, which stores its data in `dir`. `more` is another
-/// folder with jars.
+/// The command for a server of upstream with this heap size, which stores its data in `dir`. `more` is another
+/// directory with jars.
 fn java(
     jars: &Path,
     dir: &Path,
@@ -715,7 +715,7 @@ fn java(
     let class_path: Vec<String> = [&jars.join("lib")]
         .into_iter()
         .chain(more)
-        .map(|folder| format!("{}/*", folder.display()))
+        .map(|directory| format!("{}/*", directory.display()))
         .collect();
     let home = dir.join("home");
     fs::create_dir_all(home.join("conf"))?;

@@ -68,7 +68,7 @@ pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> St
     let more = format!("brokerId=1\nbrokerRole=SLAVE\nhaListenPort={ha}\n");
     let conf = scene.conf("slave", "mixed-a", &slave, &names, &more);
     let original = scene.start_java(version, &conf);
-    until("the original follows", async || {
+    until("upstream follows", async || {
         let status = scene.admin.ha_status(&master).await;
         status.is_ok_and(|s| s.in_sync_slave_nums == 1)
     })
@@ -85,9 +85,9 @@ pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> St
     // Our master is stopped; everything can be read from the Apache slave. It continues when our master is back.
     ours.stop().await;
     assert_eq!(scene.messages(&slave).await.len(), first);
-    let conf = scene.folder.path().join("master.conf");
+    let conf = scene.directory.path().join("master.conf");
     let ours = scene.start_ours(&conf);
-    until("the original follows", async || {
+    until("upstream follows", async || {
         let status = scene.admin.ha_status(&master).await;
         status.is_ok_and(|s| s.in_sync_slave_nums == 1)
     })

@@ -37,49 +37,51 @@ impl MixedCluster {
             ("order", if group == ORDERED { "true" } else { "false" }),
         ];
         let request = with_fields(request_code::POP_MESSAGE, &fields);
-        let Ok(answer) = self.admin.invoke(address, request).await else {
+        let Ok(response) = self.admin.invoke(address, request).await else {
             return Vec::new();
         };
-        if answer.code != response_code::SUCCESS {
+        if response.code != response_code::SUCCESS {
             return Vec::new();
         }
-        let field = |name| answer.ext(name).unwrap();
+        let field = |name| response.ext(name).unwrap();
         // Each entry has the kind of the topic, the queue and its first offset.
         let starts: BTreeMap<&str, &str> = field("startOffsetInfo")
             .split(';')
             .map(|entry| entry.rsplit_once(' ').unwrap())
             .collect();
-        let popped = records(&answer.body).map(|record| {
-            let record = record.unwrap();
-            let (queue, offset) = (record.queue_id.to_string(), record.queue_offset.to_string());
-            let handle = match record.property("POP_CK") {
-                Some(handle) => String::from_utf8(handle.to_vec()).unwrap(),
-                None => format!(
-                    "{} {} {} {} 0 mixed-a {queue} {offset}",
-                    starts[&*format!("0 {queue}")],
-                    field("popTime"),
-                    field("invisibleTime"),
-                    field("reviveQid"),
-                ),
-            };
-            let is_retry = handle.split(' ').nth(4) != Some("0");
-            let topic = if is_retry {
-                format!("%RETRY%{group}_{TOPIC}")
-            } else {
-                TOPIC.to_owned()
-            };
-            PoppedMessage {
-                body: String::from_utf8(record.body.to_vec()).unwrap(),
-                fields: [
-                    ("consumerGroup", group.to_owned()),
-                    ("topic", topic),
-                    ("queueId", queue),
-                    ("offset", offset),
-                    ("extraInfo", handle),
-                ],
-            }
-        });
-        popped.collect()
+        records(&response.body)
+            .map(|record| {
+                let record = record.unwrap();
+                let (queue, offset) =
+                    (record.queue_id.to_string(), record.queue_offset.to_string());
+                let handle = match record.property("POP_CK") {
+                    Some(handle) => String::from_utf8(handle.to_vec()).unwrap(),
+                    None => format!(
+                        "{} {} {} {} 0 mixed-a {queue} {offset}",
+                        starts[&*format!("0 {queue}")],
+                        field("popTime"),
+                        field("invisibleTime"),
+                        field("reviveQid"),
+                    ),
+                };
+                let is_retry = handle.split(' ').nth(4) != Some("0");
+                let topic = if is_retry {
+                    format!("%RETRY%{group}_{TOPIC}")
+                } else {
+                    TOPIC.to_owned()
+                };
+                PoppedMessage {
+                    body: String::from_utf8(record.body.to_vec()).unwrap(),
+                    fields: [
+                        ("consumerGroup", group.to_owned()),
+                        ("topic", topic),
+                        ("queueId", queue),
+                        ("offset", offset),
+                        ("extraInfo", handle),
+                    ],
+                }
+            })
+            .collect()
     }
 
     async fn acknowledge(&self, address: &str, message: &PoppedMessage) {
@@ -88,8 +90,13 @@ impl MixedCluster {
             .each_ref()
             .map(|(name, value)| (*name, &**value));
         let request = with_fields(request_code::ACK_MESSAGE, &fields);
-        let answer = self.admin.invoke(address, request).await.unwrap();
-        assert_eq!(answer.code, response_code::SUCCESS, "{:?}", answer.remark);
+        let response = self.admin.invoke(address, request).await.unwrap();
+        assert_eq!(
+            response.code,
+            response_code::SUCCESS,
+            "{:?}",
+            response.remark
+        );
     }
 
     /// Pops and acknowledges until each of these messages has come. Returns those that came besides them.

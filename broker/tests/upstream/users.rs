@@ -17,9 +17,9 @@ use crate::requests::{self, ADMINISTRATOR, Ask, PASSWORD};
 /// The decisions of Apache's broker. `RECORD=1 tests/clients/run.sh replication` writes them again.
 const RECORDED: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/original/decisions-5.3.3.txt"
+    "/tests/upstream/decisions-5.3.3.txt"
 );
-/// Some requests have no answer. A refusal always is one, and needs no time.
+/// Some requests have no response. A refusal always is one, and needs no time.
 const NO_ANSWER: Duration = Duration::from_secs(60);
 /// Number of requests at the same time.
 const AT_ONCE: usize = 16;
@@ -81,15 +81,15 @@ fn disabled() -> (UserInfo, AclInfo) {
 }
 
 /// Whether access control has refused the request. Apache's broker has the same code for some wrong requests.
-fn is_refusal(answer: Option<&RemotingCommand>) -> bool {
+fn is_refusal(response: Option<&RemotingCommand>) -> bool {
     const REASONS: [&str; 3] = [
         "username cannot be null",
         "check signature failed",
         "has no permission",
     ];
-    answer.is_some_and(|answer| {
-        let remark = answer.remark.as_deref().unwrap_or_default();
-        answer.code == response_code::NO_PERMISSION
+    response.is_some_and(|response| {
+        let remark = response.remark.as_deref().unwrap_or_default();
+        response.code == response_code::NO_PERMISSION
             && REASONS.iter().any(|why| remark.contains(why))
     })
 }
@@ -160,19 +160,21 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
             let signed = || as_user(&scene.admin, user, password).with_timeout(NO_ANSWER);
             clients.entry((*user, *password)).or_insert_with(signed);
         }
-        let answers = stream::iter(asks).map(async |ask| {
+        let responses = stream::iter(asks).map(async |ask| {
             let admin = &clients[&(ask.user, ask.password)];
             admin.invoke(&java, ask.request).await.ok()
         });
-        let answers: Vec<_> = answers.buffered(AT_ONCE).collect().await;
-        let is_unknown = |answer: &Option<RemotingCommand>| {
-            let code = answer.as_ref().map(|answer| answer.code);
+        let responses: Vec<_> = responses.buffered(AT_ONCE).collect().await;
+        let is_unknown = |response: &Option<RemotingCommand>| {
+            let code = response.as_ref().map(|response| response.code);
             code == Some(response_code::REQUEST_CODE_NOT_SUPPORTED)
         };
-        if answers.iter().any(is_unknown) {
+        if responses.iter().any(is_unknown) {
             continue;
         }
-        let allowed = answers.iter().map(|answer| !is_refusal(answer.as_ref()));
+        let allowed = responses
+            .iter()
+            .map(|response| !is_refusal(response.as_ref()));
         table.push(requests::row(code, &allowed.collect::<Vec<_>>()));
     }
     original.stop().await;

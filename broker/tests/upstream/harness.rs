@@ -52,18 +52,18 @@ pub(crate) struct MixedCluster {
     pub(crate) jars: Arc<PathBuf>,
     /// The loopback address of this scenario's servers.
     pub(crate) host: String,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) directory: tempfile::TempDir,
     pub(crate) admin: AdminClient,
 }
 
 impl MixedCluster {
     pub(crate) fn new(name: &str, number: u32, jars: &Arc<PathBuf>) -> Self {
         let process = std::process::id();
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("conf")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("conf")).unwrap();
         for file in LOG_CONFIGS {
             let silent = "<configuration><root level=\"OFF\"/></configuration>\n";
-            fs::write(folder.path().join("conf").join(file), silent).unwrap();
+            fs::write(directory.path().join("conf").join(file), silent).unwrap();
         }
         Self {
             name: name.to_owned(),
@@ -74,7 +74,7 @@ impl MixedCluster {
                 process / 250 % 250,
                 process % 250 + 1
             ),
-            folder,
+            directory,
             admin: AdminClient::new(RemotingClient::default(), "").with_timeout(ANSWER),
         }
     }
@@ -84,8 +84,8 @@ impl MixedCluster {
             bind_address: self.host.clone(),
             listen_port: 0,
             http_port: 0,
-            kv_config_path: self.folder.path().join("kvConfig.json"),
-            config_store_path: self.folder.path().join("namesrv.properties"),
+            kv_config_path: self.directory.path().join("kvConfig.json"),
+            config_store_path: self.directory.path().join("namesrv.properties"),
             ..NamesrvConfig::default()
         })
         .await
@@ -102,8 +102,8 @@ impl MixedCluster {
         more: &str,
     ) -> PathBuf {
         let (host, port) = address.rsplit_once(':').unwrap();
-        let path = self.folder.path().join(format!("{node}.conf"));
-        let store = self.folder.path().join(node);
+        let path = self.directory.path().join(format!("{node}.conf"));
+        let store = self.directory.path().join(node);
         fs::write(
             &path,
             format!(
@@ -123,10 +123,10 @@ impl MixedCluster {
         let mut command = Command::new("java");
         command
             .args(JVM)
-            .arg(format!("-Duser.home={}", self.folder.path().display()))
+            .arg(format!("-Duser.home={}", self.directory.path().display()))
             .arg(format!(
                 "-Drocketmq.home.dir={}",
-                self.folder.path().display()
+                self.directory.path().display()
             ))
             .arg("-cp")
             .arg(format!("{}/{version}/lib/*", self.jars.display()));
@@ -179,7 +179,7 @@ impl MixedCluster {
 
 pub(crate) fn mqbroker() -> PathBuf {
     match std::env::var_os("ROCKETCLUSTER_BIN") {
-        Some(folder) => PathBuf::from(folder).join("mqbroker"),
+        Some(directory) => PathBuf::from(directory).join("mqbroker"),
         None => PathBuf::from(env!("CARGO_BIN_EXE_mqbroker")),
     }
 }
@@ -260,10 +260,12 @@ impl MixedCluster {
     /// Repeats a send until it is accepted, because a broker begins to serve before its topics exist.
     pub(crate) async fn sent(&self, address: &str, queue: i32, body: &str, properties: &str) {
         until(&format!("{body} taken by {address}"), async || {
-            let answer = self
+            let response = self
                 .admin
                 .invoke(address, send(TOPIC, queue, body, properties));
-            answer.await.is_ok_and(|a| a.code == response_code::SUCCESS)
+            response
+                .await
+                .is_ok_and(|a| a.code == response_code::SUCCESS)
         })
         .await;
         moved();
@@ -344,8 +346,8 @@ impl MixedCluster {
 
     async fn offsets(&self, address: &str) -> BTreeMap<String, BTreeMap<i32, i64>> {
         let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET);
-        let answer = self.admin.call(address, request).await.unwrap();
-        let wrapper: ConsumerOffsetSerializeWrapper = json::from_slice(&answer.body).unwrap();
+        let response = self.admin.call(address, request).await.unwrap();
+        let wrapper: ConsumerOffsetSerializeWrapper = json::from_slice(&response.body).unwrap();
         let ours = format!("@{GROUP}");
         let mut table = wrapper.offset_table;
         table.retain(|key, _| key.ends_with(&ours));

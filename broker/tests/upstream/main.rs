@@ -1,6 +1,6 @@
 //! Our broker and Apache's in one group: each follows the other as a slave, and a running cluster is migrated with the
 //! commands of `docs/migration.md`; and what Apache's broker decides about users and permissions. `tests/clients/run.sh replication` runs this, because it downloads the jars of
-//! Apache's servers. `ORIGINAL_SERVERS` is a folder with `servers-4.9.7/lib` and `servers-5.3.3/lib`, and with
+//! Apache's servers. `ORIGINAL_SERVERS` is a directory with `servers-4.9.7/lib` and `servers-5.3.3/lib`, and with
 //! `java-4.9.8/lib` for mqadmin.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script

@@ -35,30 +35,32 @@ pub(crate) fn users() -> Vec<(UserInfo, AclInfo)> {
         ("owner", &["Topic:own", "Group:own"][..], "All"),
         ("operator", &["Cluster:mixed"], "All"),
     ];
-    let all = others.into_iter().chain(of_actions);
-    all.map(|(name, resources, action)| {
-        let user = UserInfo {
-            username: name.to_owned(),
-            password: Some(PASSWORD.to_owned()),
-            user_type: Some("Normal".to_owned()),
-            user_status: Some("enable".to_owned()),
-        };
-        let entries = resources.iter().map(|resource| PolicyEntryInfo {
-            actions: vec![action.to_owned()],
-            decision: "Allow".to_owned(),
-            resource: (*resource).to_owned(),
-            source_ips: Vec::new(),
-        });
-        let acl = AclInfo {
-            subject: Some(format!("User:{name}")),
-            policies: vec![PolicyInfo {
-                entries: entries.collect(),
-                policy_type: Some("Custom".to_owned()),
-            }],
-        };
-        (user, acl)
-    })
-    .collect()
+    others
+        .into_iter()
+        .chain(of_actions)
+        .map(|(name, resources, action)| {
+            let user = UserInfo {
+                username: name.to_owned(),
+                password: Some(PASSWORD.to_owned()),
+                user_type: Some("Normal".to_owned()),
+                user_status: Some("enable".to_owned()),
+            };
+            let entries = resources.iter().map(|resource| PolicyEntryInfo {
+                actions: vec![action.to_owned()],
+                decision: "Allow".to_owned(),
+                resource: (*resource).to_owned(),
+                source_ips: Vec::new(),
+            });
+            let acl = AclInfo {
+                subject: Some(format!("User:{name}")),
+                policies: vec![PolicyInfo {
+                    entries: entries.collect(),
+                    policy_type: Some("Custom".to_owned()),
+                }],
+            };
+            (user, acl)
+        })
+        .collect()
 }
 
 /// A request of a user.
@@ -74,13 +76,14 @@ pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
     let askers = ASKERS.into_iter();
     let by_name = askers.map(|(_, user, password, topic, group)| (user, password, topic, group));
     let by_action = ACTIONS.map(|action| (action, PASSWORD, "own", "own"));
-    let all = by_name.chain(by_action);
-    all.map(|(user, password, topic, group)| UserRequest {
-        user,
-        password,
-        request: naming(request, topic, group),
-    })
-    .collect()
+    by_name
+        .chain(by_action)
+        .map(|(user, password, topic, group)| UserRequest {
+            user,
+            password,
+            request: naming(request, topic, group),
+        })
+        .collect()
 }
 
 /// The row of a code in the table: `yes` or `no` for each asker, then the actions of which one is enough. `allowed` has the
@@ -96,11 +99,12 @@ pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
             width = column.len()
         );
     }
-    let enough = ACTIONS
+    let enough: Vec<&str> = ACTIONS
         .iter()
         .zip(by_action)
-        .filter(|(_, allowed)| **allowed);
-    let enough: Vec<&str> = enough.map(|(action, _)| *action).collect();
+        .filter(|(_, allowed)| **allowed)
+        .map(|(action, _)| *action)
+        .collect();
     let _ = write!(row, " {}", enough.join(","));
     row.trim_end().to_owned()
 }
@@ -203,13 +207,14 @@ fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         request,
         code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2
     );
-    let fields = match has_letters {
-        true => letters.to_vec(),
-        false => texts
+    let fields = if has_letters {
+        letters.to_vec()
+    } else {
+        texts
             .into_iter()
             .chain(names.map(|name| (name, "x")))
             .chain(numbers.map(|name| (name, "0")))
-            .collect(),
+            .collect()
     };
     for (name, value) in fields {
         command = command.with_ext(name, value);

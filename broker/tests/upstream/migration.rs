@@ -74,11 +74,11 @@ async fn produce(names: String, sent: Arc<ProducerProgress>) {
         let body = format!("live-{n}-{}", "y".repeat(300));
         let queue = i32::try_from(n).unwrap() / 2 % QUEUES;
         match admin.invoke(address, send(TOPIC, queue, &body, "")).await {
-            Ok(answer) if answer.code == response_code::SUCCESS => {
+            Ok(response) if response.code == response_code::SUCCESS => {
                 let gap = u32::try_from(last.elapsed().as_millis()).unwrap();
                 sent.longest_gap_ms.fetch_max(gap, Ordering::Relaxed);
                 last = Instant::now();
-                let field = |name: &str| answer.ext(name).unwrap().parse::<i64>().unwrap();
+                let field = |name: &str| response.ext(name).unwrap().parse::<i64>().unwrap();
                 let place = (
                     (*group).clone(),
                     i32::try_from(field("queueId")).unwrap(),
@@ -145,7 +145,7 @@ async fn consume(names: String, read: Arc<ConsumerProgress>) {
 
 pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
-    let home = scene.folder.path();
+    let home = scene.directory.path();
     let ha = |address: &str| {
         let port: u16 = address.rsplit_once(':').unwrap().1.parse().unwrap();
         format!(
@@ -159,7 +159,7 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     let original = scene.start_java(VERSION, &conf);
     let conf = scene.conf("other", "mixed-b", &other, &names, &ha(&other));
     let stays = scene.start_java(VERSION, &conf);
-    until("the original serves", async || {
+    until("upstream serves", async || {
         scene.end_of_log(&old).await.is_some()
     })
     .await;
