@@ -1,4 +1,5 @@
-//! Starts and stops a broker: opens the store, binds the ports, registers and serves, and does the reverse at the end.
+//! Starts and stops a broker: opens the store, binds the ports, registers and serves, and does the
+//! reverse at the end.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,6 +7,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use broker_core::access::plain;
+use broker_core::access::plain::PlainAcl;
+use broker_core::access::users::User;
+use broker_core::ack::{AckTable, SendResponseEncoder};
+use broker_core::config_file::ConfigFileWriter;
+use broker_core::delay::delivery::{DeliveryTarget, DueMessageDeliverer};
+use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
+use broker_core::delay::timers::{TimerMessageService, TimerSettings};
+use broker_core::metadata::committer::{LocalFileCommitter, MetadataCommitter};
+use broker_core::metadata::offset::ConsumerOffsetManager;
+use broker_core::metadata::request_mode::MessageRequestModeManager;
+use broker_core::metadata::subscription::SubscriptionGroupManager;
+use broker_core::metadata::topic::TopicConfigManager;
+use broker_core::metadata::users::UserManager;
+use broker_core::node::registrar::Registrar;
+use broker_core::node::role::ReplicaRole;
+use broker_core::node::settings::BrokerSettings;
+use broker_core::node::stats::BrokerStatsManager;
+use broker_core::node::store_config::store_config;
+use broker_core::node::{BrokerNode, BrokerNodeParts, LifecyclePhase};
+use broker_core::state::BrokerMetadata;
+use broker_core::{BrokerState, config_file};
+use config::broker::BrokerRole;
 use parking_lot::Mutex;
 use remoting::server::{self, ServerConfig};
 use remoting::{TlsContext, http};
@@ -14,54 +38,30 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::BrokerState;
-use crate::access::plain::{self, PlainAcl};
-use crate::access::users::User;
-use crate::ack::{AckTable, SendResponseEncoder};
 use crate::acting_master::ActingMaster;
-use crate::committer::{LocalFileCommitter, MetadataCommitter};
-use crate::config::{BrokerRole, BrokerSettings};
-use crate::config_file::{self, ConfigFileWriter};
 use crate::context::AdminContext;
-use crate::delivery::{DeliveryTarget, DueMessageDeliverer};
-use crate::dledger;
 use crate::dledger::metadata::{self, ReplicatedMetadata};
 use crate::dledger::service::DLedgerHandle;
-use crate::gateway;
-use crate::ha::{self, HaService};
+use crate::ha::{self, HaService, metadata_sync};
 use crate::http::ProbeState;
 use crate::master_services::MasterServices;
 use crate::messaging::compaction::CompactionService;
 use crate::messaging::{group_commit, pull};
-use crate::node::store_config::store_config;
-use crate::node::{BrokerNode, BrokerNodeParts, LifecyclePhase};
-use crate::offset::ConsumerOffsetManager;
 use crate::processor::{self, Authorizer, RequestDispatcher};
-use crate::registrar::Registrar;
-use crate::registration;
-use crate::request_mode::MessageRequestModeManager;
-use crate::role::ReplicaRole;
-use crate::schedule::{DelayLevels, ScheduleMessageService};
-use crate::slave;
-use crate::state::BrokerMetadata;
-use crate::stats::BrokerStatsManager;
-use crate::subscription::SubscriptionGroupManager;
-use crate::timers::{TimerMessageService, TimerSettings};
-use crate::topic::TopicConfigManager;
-use crate::users::UserManager;
+use crate::{dledger, gateway, registration};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
-/// If more sends than this wait for the log, a worker thread answers them, so that the store's thread can continue to
-/// write or flush.
+/// If more sends than this wait for the log, a worker thread answers them, so that the store's
+/// thread can continue to write or flush.
 const MAX_INLINE_ACKS: usize = 8;
-/// Limit of pulls that are answered directly when a batch of messages arrives; further ones are answered on another
-/// thread.
+/// Limit of pulls that are answered directly when a batch of messages arrives; further ones are
+/// answered on another thread.
 const MAX_INLINE_WAKEUPS: usize = 64;
 /// Interval of small periodic work: statistics, timeouts of flushes.
 const TICK: Duration = Duration::from_secs(1);
-/// While the disk is slow, answers of sends that wait for no flush are delayed for at most this long. Clients give up
-/// after 3 s.
+/// While the disk is slow, answers of sends that wait for no flush are delayed for at most this
+/// long. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that leaves more output than this unread is no longer read from.
@@ -72,7 +72,7 @@ const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 pub enum StartError {
     /// The configuration cannot be used.
     #[error(transparent)]
-    Config(#[from] crate::config::ConfigError),
+    Config(#[from] config::broker::ConfigError),
     /// A port is in use, or needs more permissions.
     #[error("cannot listen on {address}")]
     Bind {
@@ -143,7 +143,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it registers right after.
+    /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it
+    /// registers right after.
     pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, StartError> {
         Self::start_with_clock(settings, Arc::new(SystemClock)).await
     }
@@ -247,7 +248,7 @@ impl Broker {
             };
             ReplicatedMetadata::new(Arc::clone(&store), files, prepared.tables)
         });
-        let (opened, status_of) = (Arc::clone(&store), Arc::clone(&status));
+        let opened = Arc::clone(&store);
         let built = build(
             settings,
             (tls, acl),
@@ -260,7 +261,8 @@ impl Broker {
         let (state, registration) = match built {
             Ok(built) => built,
             Err(error) => {
-                // Closes the store in an orderly way, so that the broker that had this directory before can use it again.
+                // Closes the store in an orderly way, so that the broker that had this directory
+                // before can use it again.
                 let _ = tokio::task::spawn_blocking(move || opened.shutdown()).await;
                 return Err(error);
             }
@@ -270,7 +272,6 @@ impl Broker {
             context: Arc::new(AdminContext {
                 state: Arc::clone(&state),
                 group: OnceLock::new(),
-                status: status_of,
             }),
             ha: Arc::default(),
             status,
@@ -296,7 +297,8 @@ impl Broker {
         broker.listen_to_store();
         broker.compaction.start().map_err(StartError::Thread)?;
         ha::start(state, &broker.ha, replication).map_err(StartError::Thread)?;
-        let thread = slave::start(state, broker.stop.clone()).map_err(StartError::Thread)?;
+        let thread =
+            metadata_sync::start(state, broker.stop.clone()).map_err(StartError::Thread)?;
         broker.threads.lock().push(thread);
         broker.follow_role_changes()?;
         if let (Some(prepared), Some(tables), Some(group)) =
@@ -333,7 +335,8 @@ impl Broker {
         Ok(broker)
     }
 
-    /// The response of `/readyz`: ready if the broker is registered with a name server and writable, or else the reason.
+    /// The response of `/readyz`: ready if the broker is registered with a name server and
+    /// writable, or else the reason.
     pub fn ready(&self) -> Result<(), String> {
         http::HealthCheck::ready(&*self.status)
     }
@@ -378,8 +381,8 @@ impl Broker {
         }));
     }
 
-    /// Creates those of these users that do not exist. Only a master can do this. Another broker waits until it is master,
-    /// or until it has the users of the master.
+    /// Creates those of these users that do not exist. Only a master can do this. Another broker
+    /// waits until it is master, or until it has the users of the master.
     fn add_missing_users(&self, users: Vec<User>) {
         let state = Arc::clone(&self.state);
         let add = move || {
@@ -550,7 +553,8 @@ impl Broker {
         });
     }
 
-    /// Unregisters, serves pulls for a while, and writes everything to disk. Returns when all is done.
+    /// Unregisters, serves pulls for a while, and writes everything to disk. Returns when all is
+    /// done.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
         if !state.node.enter(LifecyclePhase::Draining) {
@@ -654,7 +658,13 @@ fn build(
     tables: Option<Arc<ReplicatedMetadata>>,
     listen_address: SocketAddr,
     ha_port: u16,
-) -> Result<(Arc<BrokerState>, crate::registrar::RegistrarReceiver), StartError> {
+) -> Result<
+    (
+        Arc<BrokerState>,
+        broker_core::node::registrar::RegistrarReceiver,
+    ),
+    StartError,
+> {
     let raw = settings.raw.clone();
     let saver = Arc::new(ConfigFileWriter::start().map_err(StartError::Thread)?);
     let file = |name: &str| -> PathBuf { settings.root.join("config").join(name) };

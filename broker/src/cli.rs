@@ -1,31 +1,32 @@
-//! The program `mqbroker`: upstream's options, upstream's line with "boot success", and a one-line error if it cannot
-//! start.
+//! The program `mqbroker`: upstream's options, upstream's line with "boot success", and a one-line
+//! error if it cannot start.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use ::config::jvm_args::{self, LauncherArgs};
-use ::config::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 use anyhow::{Context as _, ensure};
+use broker_core::node::settings::BrokerSettings;
 use clap::Parser;
+use config::broker::{
+    BrokerConfig, ConfigSource, ConfigWarning, KEYS, NOT_APPLICABLE, TUNING, UNSUPPORTED_KEYS,
+};
+use config::jvm_args::{self, LauncherArgs};
+use config::system_properties::{ACL_PATHS, DISK_RATIOS, NAMESRV_DOMAIN, SystemProperties};
 
 use crate::broker::Broker;
-use crate::config::{
-    self, BrokerConfig, BrokerSettings, ConfigSource, ConfigWarning, KEYS, NOT_APPLICABLE, TUNING,
-    UNSUPPORTED_KEYS,
-};
 use crate::messaging::group_commit;
 use crate::proxy_config::ProxyConfig;
 
 /// Exit code for wrong options.
 const EXIT_USAGE: u8 = 2;
-/// Stack size of the threads that serve connections. It is small to save memory, and their calls are not deep.
+/// Stack size of the threads that serve connections. It is small to save memory, and their calls
+/// are not deep.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
 /// The RocketMQ broker.
 #[derive(Debug, Parser)]
-#[command(name = "mqbroker", version = version(), disable_help_flag = true, args_override_self = true)]
+#[command(name = "mqbroker", version = env!("CARGO_PKG_VERSION"), disable_help_flag = true, args_override_self = true)]
 struct BrokerArgs {
     /// Broker properties file.
     #[arg(short = 'c', long = "configFile", value_name = "FILE")]
@@ -48,11 +49,6 @@ struct BrokerArgs {
     /// Print help.
     #[arg(short = 'h', long = "help", action = clap::ArgAction::Help)]
     help: Option<bool>,
-}
-
-/// Version of this build.
-pub fn version() -> &'static str {
-    option_env!("ROCKETCLUSTER_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
 }
 
 /// Runs the broker until SIGTERM or SIGINT. `args` begins with the program's name.
@@ -109,9 +105,9 @@ fn init_logging() {
 fn load(
     options: &BrokerArgs,
     properties: &SystemProperties,
-) -> Result<(BrokerConfig, String, Vec<ConfigWarning>), config::ConfigError> {
+) -> Result<(BrokerConfig, String, Vec<ConfigWarning>), config::broker::ConfigError> {
     let mut config = BrokerConfig {
-        store_path_root_dir: config::default_store_path(properties.variable("HOME")),
+        store_path_root_dir: config::broker::default_store_path(properties.variable("HOME")),
         ..BrokerConfig::default()
     };
     if let Some(address) = properties.variable("NAMESRV_ADDR") {
@@ -123,11 +119,11 @@ fn load(
     }
     let (mut hash, mut warnings) = (String::new(), Vec::new());
     if let Some(path) = &options.config {
-        let bytes = std::fs::read(path).map_err(|source| config::ConfigError::Read {
+        let bytes = std::fs::read(path).map_err(|source| config::broker::ConfigError::Read {
             path: path.clone(),
             source,
         })?;
-        hash = ::config::properties::config_hash(&bytes);
+        hash = config::properties::config_hash(&bytes);
         warnings = config.apply_file(path, &bytes)?;
     }
     for (name, key) in DISK_RATIOS {
@@ -151,18 +147,18 @@ fn load(
 
 /// The place where a key was set, if it was.
 fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigSource> {
-    let variable = ::config::properties::environment_name(key);
+    let variable = config::properties::environment_name(key);
     if std::env::var_os(&variable).is_some() {
         return Some(ConfigSource::Environment(variable));
     }
     let path = options.config.as_ref()?;
-    let line = config::line_of(&std::fs::read(path).ok()?, key)?;
+    let line = config::broker::line_of(&std::fs::read(path).ok()?, key)?;
     Some(ConfigSource::File(path.clone(), line))
 }
 
 /// Adds the place where the wrong value was set, if it is known.
-fn with_source(error: config::ConfigError, options: &BrokerArgs) -> anyhow::Error {
-    let config::ConfigError::Refused { key, .. } = &error else {
+fn with_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
+    let config::broker::ConfigError::Refused { key, .. } = &error else {
         return error.into();
     };
     match key_source(key, options) {
@@ -200,13 +196,11 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
     proxy.check(&config)?;
     for warning in warnings {
         if options.strict {
-            return Err(config::ConfigError::Unknown(warning).into());
+            return Err(config::broker::ConfigError::Unknown(warning).into());
         }
         eprintln!("warning: {warning}");
     }
-    let mut settings = config
-        .validate()
-        .map_err(|error| with_source(error, options))?;
+    let mut settings = BrokerSettings::new(config).map_err(|error| with_source(error, options))?;
     if options.print || options.print_important {
         let config = settings.effective_config();
         for key in KEYS {
@@ -240,7 +234,8 @@ fn run(mut options: BrokerArgs, line: &LauncherArgs) -> anyhow::Result<()> {
 
 async fn serve(settings: BrokerSettings) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    // This comes before the long part of the start, so that an early signal also leads to an orderly stop.
+    // This comes before the long part of the start, so that an early signal also leads to an
+    // orderly stop.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let started = tokio::select! {
@@ -283,8 +278,8 @@ pub fn key_table() -> String {
     );
     for key in KEYS {
         let change = match key.change {
-            config::KeyMutability::Dynamic => "at once",
-            config::KeyMutability::AtStart => "after a restart",
+            config::key::KeyMutability::Dynamic => "at once",
+            config::key::KeyMutability::AtStart => "after a restart",
         };
         let default = match key.name {
             // These defaults depend on the machine.
@@ -293,7 +288,7 @@ pub fn key_table() -> String {
             _ => key.value(&defaults),
         };
         let range = match key.range {
-            Some((low, high)) if config::CLAMPED_KEYS.contains(&key.name) => {
+            Some((low, high)) if config::broker::CLAMPED_KEYS.contains(&key.name) => {
                 format!("{low} to {high}; other values are moved into it")
             }
             Some((low, high)) => format!("{low} to {high}"),

@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::BrokerState;
+use broker_core::BrokerState;
+use broker_core::node::LifecyclePhase;
+
 use crate::dledger::service::DLedgerHandle;
-use crate::http::ProbeState;
+use crate::ha;
 
 /// The running parts that requests may command or ask.
 pub(crate) struct AdminContext {
@@ -12,6 +14,32 @@ pub(crate) struct AdminContext {
     pub(crate) state: Arc<BrokerState>,
     /// The dledger group, if the broker is a member of one.
     pub(crate) group: OnceLock<DLedgerHandle>,
-    /// The responses of the probes.
-    pub(crate) status: Arc<ProbeState>,
+}
+
+impl AdminContext {
+    /// Whether the broker serves clients; the error says why not.
+    pub(crate) fn ready(&self) -> Result<(), String> {
+        let broker = &self.state;
+        match broker.node.phase() {
+            LifecyclePhase::Running => {}
+            LifecyclePhase::Starting => return Err("the store is being opened".to_owned()),
+            _ => return Err("shutting down".to_owned()),
+        }
+        broker.store.writable().map_err(|e| e.to_string())?;
+        match self.group.get() {
+            Some(group) => group.ready()?,
+            None => ha::ready(broker)?,
+        }
+        let registration = broker.node.registrar.state();
+        if registration.registered() > 0 {
+            return Ok(());
+        }
+        if broker.node.settings.raw.namesrv_addr.is_empty() {
+            return Err("namesrvAddr is empty, so no client can find this broker".to_owned());
+        }
+        match registration.last_error() {
+            Some(error) => Err(format!("not registered with any name server: {error}")),
+            None => Err("not registered with any name server yet".to_owned()),
+        }
+    }
 }

@@ -1,15 +1,16 @@
-//! The work that only one member of a group does: the master, or the slave that acts for it. Each kind has a thread of
-//! its own.
+//! The work that only one member of a group does: the master, or the slave that acts for it. Each
+//! kind has a thread of its own.
 
 use std::io;
 use std::sync::Arc;
 
-use crate::BrokerState;
-use crate::delivery::DeliveryTarget;
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::delay::schedule::ScheduleMessageService;
+use broker_core::delay::timers::TimerMessageService;
+
 use crate::messaging::revive::PopReviveService;
 use crate::messaging::transaction_check::TransactionCheckService;
-use crate::schedule::ScheduleMessageService;
-use crate::timers::TimerMessageService;
 
 /// One kind of this work. Its methods must not have names that the services have, too.
 trait MasterService: Send + Sync {

@@ -5,12 +5,11 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use config::broker::BrokerConfig;
 use config::jvm_args::LauncherArgs;
 use config::system_properties::PROXY_CONFIG;
 use protocol::json;
 use serde_json::Value;
-
-use crate::config::BrokerConfig;
 
 /// Upstream's `ProxyConfig` and `AuthConfig`. Empty if the command line does not ask for a proxy.
 #[derive(Default)]

@@ -1,22 +1,22 @@
-//! Registers this broker with every name server: completely at start and every 30 s, changed topics at once.
-//! Unregisters at the end.
+//! Registers this broker with every name server: completely at start and every 30 s, changed topics
+//! at once. Unregisters at the end.
 //!
-//! This has its own thread and runtime, so that slow disks and busy connections never delay it. The names in
-//! `namesrvAddr` are resolved again and again, so name servers can be added, removed and moved without a restart of the
-//! broker. One connection to each name server stays open, because a name server removes a broker whose connection
-//! closes.
+//! This has its own thread and runtime, so that slow disks and busy connections never delay it. The
+//! names in `namesrvAddr` are resolved again and again, so name servers can be added, removed and
+//! moved without a restart of the broker. One connection to each name server stays open, because a
+//! name server removes a broker whose connection closes.
 //!
-//! A large table is sent in several frames, each with its own version, because name servers of 4.x take topics only
-//! from a version that they do not have. Upstream does this with `enableSplitRegistration`; we do it whenever the table
-//! is too large for one frame. If a name server already has the table's version, it gets only a registration without
-//! topics.
+//! A large table is sent in several frames, each with its own version, because name servers of 4.x
+//! take topics only from a version that they do not have. Upstream does this with
+//! `enableSplitRegistration`; we do it whenever the table is too large for one frame. If a name
+//! server already has the table's version, it gets only a registration without topics.
 //!
-//! A broker registers with its current role ([`crate::role`]), and again after each change of role. While its role is
-//! `Undecided` it is not registered. A slave learns its master's address from the responses, and asks every second while
-//! it does not know one.
+//! A broker registers with its current role ([`broker_core::node::role`]), and again after each
+//! change of role. While its role is `Undecided` it is not registered. A slave learns its master's
+//! address from the responses, and asks every second while it does not know one.
 //!
-//! With `enableSlaveActingMaster`, name servers must notice soon that a broker is gone. So it sends them heartbeats, and
-//! its registration says after which silence it counts as gone.
+//! With `enableSlaveActingMaster`, name servers must notice soon that a broker is gone. So it sends
+//! them heartbeats, and its registration says after which silence it counts as gone.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -24,10 +24,16 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{Topic, perm};
+use broker_core::node::registrar;
+use broker_core::node::registrar::{Registrar, RegistrarCommand, RegistrarReceiver};
+use broker_core::node::role::{MasterAddress, ReplicaRole, RoleState};
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig,
     TopicConfigSerializeWrapper, TopicRouteData,
 };
+use protocol::constants::MASTER_ID;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::message::body_crc;
 use protocol::{RemotingCommand, json, request_code, response_code};
@@ -36,22 +42,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::BrokerState;
-use crate::registrar::{self, Registrar, RegistrarCommand, RegistrarReceiver};
-use crate::role::{MasterAddress, ReplicaRole, RoleState};
-use crate::topic::{Topic, perm};
-
 /// Upstream's limits of `registerNameServerPeriod`.
 const PERIOD_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
-/// First pause after a failed registration. Each further pause is twice as long, up to the interval in which names are
-/// resolved.
+/// First pause after a failed registration. Each further pause is twice as long, up to the interval
+/// in which names are resolved.
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 /// Limit for unregistering, so that a name server cannot delay the stop for long.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit for resolving the names of the name servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit for asking a name server for the cluster's masters, and for asking a master to create a topic.
+/// Limit for asking a name server for the cluster's masters, and for asking a master to create a
+/// topic.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which a slave asks again when the name servers know no master of its group.
 const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,18 +61,16 @@ const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// A master that restarts, or starts after its slave, is back within this time.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
-/// Size of the topics in one frame. A name server parses such a frame in some milliseconds and answers clients between
-/// two frames. All frames that a name server receives at the same time together stay far below the 16 MiB that it
-/// accepts.
+/// Size of the topics in one frame. A name server parses such a frame in some milliseconds and
+/// answers clients between two frames. All frames that a name server receives at the same time
+/// together stay far below the 16 MiB that it accepts.
 const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
 /// Size of a topic in JSON, without its name, which occurs twice, and without its attributes.
 const TOPIC_BYTES: usize = 160;
 
-/// Id of a group's master.
-const MASTER_ID: i64 = 0;
-
-/// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the smallest id of a
-/// group has changed. The broker registers at once; the response contains the new master, or none.
+/// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the
+/// smallest id of a group has changed. The broker registers at once; the response contains the new
+/// master, or none.
 fn on_min_broker_id_change(
     registrar: &Registrar,
     name: &str,
@@ -122,7 +122,8 @@ struct NameServerState {
     retry: Duration,
     /// Time of the next complete registration.
     next: Instant,
-    /// Only one registration is sent at a time, so that an older one never arrives after a newer one.
+    /// Only one registration is sent at a time, so that an older one never arrives after a newer
+    /// one.
     in_flight: bool,
     /// Something other than topics changed while a registration was in flight.
     again: bool,
@@ -189,9 +190,10 @@ struct RegistrationResponse {
     master: Option<MasterAddress>,
 }
 
-/// The master's address according to all name servers: the newest response that has one. If all responses say that there is
-/// no master, it is gone. Without any response nothing changes. The replication address is kept, as in upstream, so that
-/// a restart of a name server does not interrupt a working stream.
+/// The master's address according to all name servers: the newest response that has one. If all
+/// responses say that there is no master, it is gone. Without any response nothing changes. The
+/// replication address is kept, as in upstream, so that a restart of a name server does not
+/// interrupt a working stream.
 fn reported_master(
     words: impl Iterator<Item = (Instant, MasterAddress)>,
     before: &MasterAddress,
@@ -427,9 +429,9 @@ impl RegistrationWorker {
             return;
         }
         let full = RegistrationRequest::new(broker, &role, RegistrationTopics::All, self.changes);
-        // A slave learns its master's address only from the response to a complete registration. In a dledger group the
-        // master must always register completely, because another member that had not yet noticed its replacement may
-        // have registered as master since.
+        // A slave learns its master's address only from the response to a complete registration. In
+        // a dledger group the master must always register completely, because another member that
+        // had not yet noticed its replacement may have registered as master since.
         let ask_first = !broker.node.config().force_register
             && role.role == ReplicaRole::Master
             && role.term == 0;
@@ -451,8 +453,9 @@ impl RegistrationWorker {
         }
     }
 
-    /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Name servers of 4.x ignore it, and
-    /// expect only a registration every 120 s. Returns the time to the next call.
+    /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Name
+    /// servers of 4.x ignore it, and expect only a registration every 120 s. Returns the time to
+    /// the next call.
     fn send_heartbeats(&self, broker: &BrokerState) -> Duration {
         let config = broker.node.config();
         let every = u64::try_from(config.broker_heartbeat_interval).unwrap_or(1_000);
@@ -487,8 +490,8 @@ impl RegistrationWorker {
             if server.in_flight {
                 server.changed.extend(topics.iter().cloned());
             } else if server.is_registered() {
-                // Name servers without a complete table are skipped: they get one soon, and would refuse a registration
-                // with a single topic.
+                // Name servers without a complete table are skipped: they get one soon, and would
+                // refuse a registration with a single topic.
                 server.in_flight = true;
                 let call = some.clone().send(
                     self.client.clone(),
@@ -599,8 +602,8 @@ impl RegistrationWorker {
         self.publish();
     }
 
-    /// Sets a slave's master in its role, from the responses of the name servers. In a dledger group the election
-    /// decides.
+    /// Sets a slave's master in its role, from the responses of the name servers. In a dledger
+    /// group the election decides.
     fn learn_master(&mut self, broker: &BrokerState) {
         let words = self
             .servers
@@ -612,8 +615,8 @@ impl RegistrationWorker {
                 return;
             }
             let mut master = reported_master(words, &role.master, broker.node.address());
-            // A name server that has just restarted does not know the master for a while. If the master answers this
-            // slave, its address is kept.
+            // A name server that has just restarted does not know the master for a while. If the
+            // master answers this slave, its address is kept.
             if master.address.is_none() && broker.copies.is_master_reachable() {
                 master = role.master.clone();
             }
@@ -625,7 +628,8 @@ impl RegistrationWorker {
         self.warn_without_master(broker, std::time::Instant::now());
     }
 
-    /// Warns when a slave has had no master for a while. Often its `brokerName` is not that of its master.
+    /// Warns when a slave has had no master for a while. Often its `brokerName` is not that of its
+    /// master.
     fn warn_without_master(&mut self, broker: &BrokerState, now: std::time::Instant) {
         let role = broker.node.role.current();
         let lacks_master =
@@ -638,8 +642,8 @@ impl RegistrationWorker {
         }
     }
 
-    /// Waits for registrations in flight, so that none of them arrives after the unregistration, and so that their
-    /// broker ids are known.
+    /// Waits for registrations in flight, so that none of them arrives after the unregistration,
+    /// and so that their broker ids are known.
     async fn await_calls(&mut self, broker: &BrokerState) {
         let until = Instant::now() + UNREGISTER_TIMEOUT;
         while let Ok(Some(call)) = tokio::time::timeout_at(until, self.calls.join_next()).await {
@@ -651,9 +655,9 @@ impl RegistrationWorker {
 
     /// Unregisters from every name server, with the broker id that it has registered.
     ///
-    /// A name server of 4.x removes whichever broker has this id. In a dledger group another member may be the master
-    /// by now and have id 0. So a former master first registers with an id of its own, which removes only its own
-    /// address from id 0, and then unregisters that id.
+    /// A name server of 4.x removes whichever broker has this id. In a dledger group another member
+    /// may be the master by now and have id 0. So a former master first registers with an id of its
+    /// own, which removes only its own address from id 0, and then unregisters that id.
     async fn unregister(&mut self, broker: &BrokerState) {
         let mut calls = JoinSet::new();
         let own = broker
@@ -725,8 +729,9 @@ impl RegistrationWorker {
     }
 }
 
-/// When this value changes, the broker registers again: its id, and the term of a master. A leader that was elected
-/// again may have lost its registration to another member in between, without noticing it.
+/// When this value changes, the broker registers again: its id, and the term of a master. A leader
+/// that was elected again may have lost its registration to another member in between, without
+/// noticing it.
 fn identity_of(role: &RoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
@@ -767,14 +772,15 @@ enum RegistrationTopics<'a> {
 enum RegistrationFirstStep {
     /// Nothing: all topics are sent.
     Tell,
-    /// A request that asks whether the name server has this version of the table. If so, only a registration without
-    /// topics follows.
+    /// A request that asks whether the name server has this version of the table. If so, only a
+    /// registration without topics follows.
     Ask,
     /// The same, but nothing follows.
     AskOnly,
 }
 
-/// One registration. Its frames are encoded when they are sent, so that a large table is never in memory as text.
+/// One registration. Its frames are encoded when they are sent, so that a large table is never in
+/// memory as text.
 #[derive(Clone)]
 struct RegistrationRequest {
     /// The number of the last topic change that it contains.
@@ -857,12 +863,14 @@ impl RegistrationRequest {
         frame_end(&self.topics, 0) < self.topics.len()
     }
 
-    /// Encodes the frame that begins with the topic `start`. Also returns the beginning of the next frame.
+    /// Encodes the frame that begins with the topic `start`. Also returns the beginning of the next
+    /// frame.
     fn frame(&self, start: usize) -> (RemotingCommand, usize) {
         let end = frame_end(&self.topics, start);
         let mut version = self.version;
         if end < self.topics.len() {
-            // No complete table has such a version, so the name server has the real version only after the last frame.
+            // No complete table has such a version, so the name server has the real version only
+            // after the last frame.
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
         let mut command = self.filled(version, &self.topics[start..end]);
@@ -1005,8 +1013,8 @@ async fn call(
     }
 }
 
-/// Creates a topic on every other master of the cluster, so that its load does not stay on the broker that got the
-/// first message.
+/// Creates a topic on every other master of the cluster, so that its load does not stay on the
+/// broker that got the first message.
 async fn propagate_topic(
     client: RemotingClient,
     servers: Vec<SocketAddr>,
@@ -1046,7 +1054,10 @@ async fn propagate_topic(
     for (name, address) in masters {
         let command = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
             .with_ext("topic", topic.topic_name.as_str())
-            .with_ext("defaultTopic", crate::topic::AUTO_CREATE_TOPIC_KEY_TOPIC)
+            .with_ext(
+                "defaultTopic",
+                protocol::constants::AUTO_CREATE_TOPIC_KEY_TOPIC,
+            )
             .with_ext("readQueueNums", topic.read_queue_nums.to_string())
             .with_ext("writeQueueNums", topic.write_queue_nums.to_string())
             .with_ext("perm", topic.perm.to_string())

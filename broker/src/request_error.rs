@@ -1,9 +1,8 @@
 //! Refusals of requests: the response code and the remark that the client gets.
 
+use broker_core::metadata::committer::{CommitUnknown, MetadataCommitError};
 use protocol::{HeaderError, RemotingCommand, response_code};
 use store::PutError;
-
-use crate::committer::{CommitUnknown, MetadataCommitError};
 
 /// A request that is answered with an error code.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +83,8 @@ impl From<MetadataCommitError> for RequestError {
     }
 }
 
-/// The outcome of a change is unknown. The response code is the same as for a message whose outcome is unknown.
+/// The outcome of a change is unknown. The response code is the same as for a message whose outcome
+/// is unknown.
 impl From<CommitUnknown> for RequestError {
     fn from(doubt: CommitUnknown) -> Self {
         Self::system_error(doubt.to_string())

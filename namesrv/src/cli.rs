@@ -1,4 +1,5 @@
-//! The program `mqnamesrv`, which `rocketctl` can also run: upstream's flags, and upstream's line on success.
+//! The program `mqnamesrv`, which `rocketctl` can also run: upstream's flags, and upstream's line
+//! on success.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -7,19 +8,16 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use config::jvm_args;
+use config::namesrv::NamesrvConfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::config::NamesrvConfig;
 use crate::server::NameServer;
 
-/// Routes topics to brokers. Every key of the configuration can be overridden by an environment variable: `listenPort` by `ROCKETMQ_LISTEN_PORT`.
+/// Routes topics to brokers. Every key of the configuration can be overridden by an environment
+/// variable: `listenPort` by `ROCKETMQ_LISTEN_PORT`.
 #[derive(Parser)]
-#[command(
-    name = "mqnamesrv",
-    version = option_env!("ROCKETCLUSTER_VERSION").unwrap_or(env!("CARGO_PKG_VERSION")),
-    args_override_self = true
-)]
+#[command(name = "mqnamesrv", version, args_override_self = true)]
 struct NamesrvArgs {
     /// Name server address list; accepted because upstream's launcher takes it, and ignored
     #[arg(short = 'n', long = "namesrvAddr", value_name = "ADDRESSES")]
@@ -71,7 +69,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
     let filter = EnvFilter::try_from_env("ROCKETMQ_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let plain = std::env::var_os("NO_COLOR").is_some() || !std::io::stderr().is_terminal();
-    // Setting the subscriber fails when the process has one already (tests, embedding). That is fine.
+    // Setting the subscriber fails when the process has one already (tests, embedding). That is
+    // fine.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -93,7 +92,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 async fn run(config: NamesrvConfig) -> Result<(), Box<dyn std::error::Error>> {
-    // This comes before the line of success, because a script may send the signal as soon as it reads that line.
+    // This comes before the line of success, because a script may send the signal as soon as it
+    // reads that line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let server = NameServer::start(config).await?;

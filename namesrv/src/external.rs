@@ -1,5 +1,6 @@
-//! Answers for clients that cannot reach the brokers' own addresses, for example from outside of a Kubernetes cluster.
-//! They use a second port, and get other addresses of the same brokers. Brokers without such an address are left out.
+//! Answers for clients that cannot reach the brokers' own addresses, for example from outside of a
+//! Kubernetes cluster. They use a second port, and get other addresses of the same brokers. Brokers
+//! without such an address are left out.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ fn replace(addresses: &mut BTreeMap<i64, String>, table: &KvNamespace) -> bool {
     !addresses.is_empty()
 }
 
-/// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause failed sends.
+/// Replaces the addresses in a route. Queues of a broker that cannot be reached would only cause
+/// failed sends.
 pub(crate) fn route(route: &mut TopicRouteData, table: &KvNamespace) {
     route
         .broker_datas

@@ -1,5 +1,6 @@
-//! The key-value tables (requests 100–102 and 219). They are kept in memory and in one JSON file, which every change
-//! replaces as a whole. In practice they contain order topics: namespace [`ORDER_TOPIC_CONFIG`].
+//! The key-value tables (requests 100–102 and 219). They are kept in memory and in one JSON file,
+//! which every change replaces as a whole. In practice they contain order topics: namespace
+//! [`ORDER_TOPIC_CONFIG`].
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -7,9 +8,6 @@ use std::path::{Path, PathBuf};
 
 use protocol::json;
 use serde::{Deserialize, Serialize};
-
-/// Namespace of `orderTopicConf`: topic → `broker:queues;broker:queues`.
-pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
 
 pub type KvNamespace = BTreeMap<String, String>;
 

@@ -1,11 +1,11 @@
-//! The name server: brokers register here, and clients ask which brokers serve a topic. Only the KV tables are on disk.
-//! Brokers repeat all other data every 30 seconds, and it is removed when their connection closes.
+//! The name server: brokers register here, and clients ask which brokers serve a topic. Only the KV
+//! tables are on disk. Brokers repeat all other data every 30 seconds, and it is removed when their
+//! connection closes.
 //!
-//! Name servers do not know each other. The tables and their rules are in [`route_info`], without sockets or clocks;
-//! the requests are served in `processor`.
+//! Name servers do not know each other. The tables and their rules are in [`route_info`], without
+//! sockets or clocks; the requests are served in `processor`.
 
 pub mod cli;
-pub mod config;
 mod external;
 pub mod kv_config;
 mod metrics;
@@ -14,5 +14,5 @@ pub mod route_info;
 mod server;
 mod state;
 
-pub use config::NamesrvConfig;
+pub use config::namesrv::NamesrvConfig;
 pub use server::{NameServer, StartError};

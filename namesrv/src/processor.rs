@@ -1,5 +1,6 @@
-//! One function for each request code of the name server. It gets the decoded request and answers at once. A request
-//! that has to write a file (KV tables, configuration) does that on a blocking thread and answers from there.
+//! One function for each request code of the name server. It gets the decoded request and answers
+//! at once. A request that has to write a file (KV tables, configuration) does that on a blocking
+//! thread and answers from there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use protocol::body::{
     TopicList, TopicRouteData,
 };
 use protocol::command::ReplyKey;
+use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
 use remoting::Connection;
@@ -20,7 +22,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::external;
-use crate::kv_config::{KvNamespace, ORDER_TOPIC_CONFIG};
+use crate::kv_config::KvNamespace;
 use crate::route_info::{BrokerRegistration, BrokerUnregistration, TopicNameRange};
 use crate::state::NamesrvState;
 
@@ -30,7 +32,8 @@ const ZONE_MODE: &str = "__ZONE_MODE";
 const CRC_MASK: u32 = 0x7fff_ffff;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
-/// Limit of the bytes of requests that wait to write a file; further requests are answered SYSTEM_BUSY.
+/// Limit of the bytes of requests that wait to write a file; further requests are answered
+/// SYSTEM_BUSY.
 pub(crate) const MAX_PENDING_WRITE_BYTES: usize = 64 * 1024 * 1024;
 /// A request counts as at least this many bytes, however short it is.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
@@ -60,8 +63,8 @@ const READ_ONLY: &[i32] = &[
     request::GET_NAMESRV_CONFIG,
 ];
 
-/// State of one connection: whether a broker has registered through it. Closing a connection of a client then needs no
-/// search in the tables.
+/// State of one connection: whether a broker has registered through it. Closing a connection of a
+/// client then needs no search in the tables.
 #[derive(Default)]
 pub(crate) struct ConnectionState {
     registered: bool,
@@ -550,13 +553,13 @@ impl NamesrvRequestProcessor {
     }
 }
 
-/// Filters a route as upstream's `ZoneRouteRPCHook`: it keeps brokers of the zone, and groups without a master, because
-/// nobody sends to them.
+/// Filters a route as upstream's `ZoneRouteRPCHook`: it keeps brokers of the zone, and groups
+/// without a master, because nobody sends to them.
 fn filter_by_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
     let (kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut route.broker_datas)
         .into_iter()
         .partition(|b| {
-            !b.broker_addrs.contains_key(&crate::route_info::MASTER_ID) || in_zone(&b.broker_name)
+            !b.broker_addrs.contains_key(&protocol::constants::MASTER_ID) || in_zone(&b.broker_name)
         });
     route.broker_datas = kept;
     let dropped: BTreeMap<_, _> = dropped
@@ -619,8 +622,9 @@ fn number(command: &RemotingCommand, key: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use config::namesrv::NamesrvConfig;
+
     use super::*;
-    use crate::config::NamesrvConfig;
     use crate::kv_config::KvConfigManager;
 
     #[tokio::test]

@@ -1,9 +1,9 @@
-//! The routing tables: which broker has queues of which topic, and at which addresses the members of each broker group
-//! are. This is plain data without sockets, locks or clocks (the time is an argument), so every rule of upstream's
-//! `RouteInfoManager` can be tested alone.
+//! The routing tables: which broker has queues of which topic, and at which addresses the members
+//! of each broker group are. This is plain data without sockets, locks or clocks (the time is an
+//! argument), so every rule of upstream's `RouteInfoManager` can be tested alone.
 //!
-//! Invariants, checked in tests by `check_invariants`: every address in `brokers` belongs to a broker name of some
-//! cluster; every broker name has an address; every topic has a queue.
+//! Invariants, checked in tests by `check_invariants`: every address in `brokers` belongs to a
+//! broker name of some cluster; every broker name has an address; every topic has a queue.
 
 mod queues;
 
@@ -15,16 +15,17 @@ use protocol::body::{
     BrokerData, ClusterInfo, DataVersion, PERM_READ, PERM_WRITE, QueueData, TopicConfig,
     TopicQueueMappingInfo, TopicRouteData,
 };
+use protocol::constants::MASTER_ID;
 
 use self::queues::{BrokerQueueData, TopicQueueList};
 
-pub const MASTER_ID: i64 = 0;
 /// The permission that ADD_WRITE_PERM_OF_BROKER (327) sets.
 const PERM_READ_WRITE: i32 = PERM_READ | PERM_WRITE;
-/// `RouteInfoManager.DEFAULT_BROKER_CHANNEL_EXPIRED_TIME`: a broker that sends nothing for this long is removed, unless
-/// it registered with a timeout of its own.
+/// `RouteInfoManager.DEFAULT_BROKER_CHANNEL_EXPIRED_TIME`: a broker that sends nothing for this
+/// long is removed, unless it registered with a timeout of its own.
 pub const DEFAULT_BROKER_EXPIRED_MS: i64 = 120_000;
-/// `TopicValidator.SYNC_BROKER_MEMBER_GROUP_PREFIX`: routes of these topics never contain an acting master.
+/// `TopicValidator.SYNC_BROKER_MEMBER_GROUP_PREFIX`: routes of these topics never contain an acting
+/// master.
 const SYNC_BROKER_MEMBER_GROUP_PREFIX: &str = "rmq_sys_SYNC_BROKER_MEMBER_";
 /// Every broker creates this topic at start, so a table without it is incomplete.
 const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
@@ -76,7 +77,8 @@ pub struct BrokerRegistration {
     pub heartbeat_timeout_ms: Option<i64>,
     pub data_version: DataVersion,
     pub topics: BTreeMap<String, TopicConfig>,
-    /// Set when the broker's table comes in several registrations, as our brokers send a large table.
+    /// Set when the broker's table comes in several registrations, as our brokers send a large
+    /// table.
     pub part: Option<TopicNameRange>,
     /// Static topics (5.x): topic → mapping of this broker, stored without a change.
     pub mappings: BTreeMap<String, TopicQueueMappingInfo>,
@@ -99,12 +101,13 @@ pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
     pub notice: Option<MinBrokerIdChanged>,
-    /// The address of another living broker that had the same name and id until now. Clients do not reach it any more.
+    /// The address of another living broker that had the same name and id until now. Clients do not
+    /// reach it any more.
     pub replaced: Option<String>,
 }
 
-/// The registration contains a single topic, and its broker is unknown. It is a change to a table that this name server
-/// does not have.
+/// The registration contains a single topic, and its broker is unknown. It is a change to a table
+/// that this name server does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("register broker failed")]
 pub struct RegistrationRejected;
@@ -115,12 +118,14 @@ pub struct BrokerUnregistration {
     pub broker_name: String,
     pub broker_addr: String,
     pub broker_id: i64,
-    /// Set when a connection closed. The entry is kept if the broker has registered through another connection
-    /// meanwhile; else a broker that reconnects at once would be missing in the routes until its next registration.
+    /// Set when a connection closed. The entry is kept if the broker has registered through another
+    /// connection meanwhile; else a broker that reconnects at once would be missing in the routes
+    /// until its next registration.
     pub owner: Option<ConnectionId>,
 }
 
-/// The smallest broker id of a group has changed. Its members are notified (905) if `notifyMinBrokerIdChanged` is set.
+/// The smallest broker id of a group has changed. Its members are notified (905) if
+/// `notifyMinBrokerIdChanged` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MinBrokerIdChanged {
     pub broker_name: String,
@@ -310,8 +315,8 @@ impl RouteInfoManager {
         Ok(registered)
     }
 
-    /// Whether the former holder of this name and id is still there. A new leader of a group is no rival: its state
-    /// version is higher.
+    /// Whether the former holder of this name and id is still there. A new leader of a group is no
+    /// rival: its state version is higher.
     fn has_live_conflict(&self, r: &BrokerRegistration, former: &str, now_ms: i64) -> bool {
         let key = BrokerAddrInfo {
             cluster: r.cluster.clone(),
@@ -448,8 +453,8 @@ impl RouteInfoManager {
             })
         };
         let ha = ha.or_else(|| live(addr).map(|l| l.ha_server_addr.clone()));
-        // As upstream's `chooseBrokerAddrsToNotify`: if a broker left, all others are notified; if one came, all except
-        // that one.
+        // As upstream's `chooseBrokerAddrsToNotify`: if a broker left, all others are notified; if
+        // one came, all except that one.
         let tell = group
             .addrs
             .iter()
@@ -475,7 +480,8 @@ impl RouteInfoManager {
             .collect()
     }
 
-    /// The brokers that have been silent for longer than their timeout, with the connection that each used (`owner`).
+    /// The brokers that have been silent for longer than their timeout, with the connection that
+    /// each used (`owner`).
     pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
         let late =
             |l: &BrokerLiveInfo| l.last_update_ms.saturating_add(l.heartbeat_timeout_ms) < now_ms;
@@ -592,8 +598,8 @@ impl RouteInfoManager {
             .collect()
     }
 
-    /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): names of clusters and brokers, and the address of one broker that the tool
-    /// can ask for more.
+    /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): names of clusters and brokers, and the address of one
+    /// broker that the tool can ask for more.
     pub fn system_topics(&self) -> (BTreeSet<String>, Option<String>) {
         let mut list = BTreeSet::new();
         for (cluster, names) in &self.clusters {
@@ -620,7 +626,8 @@ impl RouteInfoManager {
         self.topics_by_flag(|flag| flag & FLAG_UNIT == 0 && flag & FLAG_UNIT_SUB != 0)
     }
 
-    /// Looks only at the first queue of a topic, as upstream does: the flag is the same in all of them.
+    /// Looks only at the first queue of a topic, as upstream does: the flag is the same in all of
+    /// them.
     fn topics_by_flag(&self, wanted: impl Fn(i32) -> bool) -> BTreeSet<String> {
         let matches = |queues: &TopicQueueList| {
             let mut queues = queues.iter();
@@ -668,8 +675,8 @@ impl RouteInfoManager {
         }
     }
 
-    /// WIPE_WRITE_PERM_OF_BROKER (205): returns the number of the broker's topics. Upstream counts them all, changed or
-    /// not.
+    /// WIPE_WRITE_PERM_OF_BROKER (205): returns the number of the broker's topics. Upstream counts
+    /// them all, changed or not.
     pub fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
         self.operate_write_perm(broker_name, |perm| perm & !PERM_WRITE)
     }
@@ -729,9 +736,9 @@ impl RouteInfoManager {
     }
 }
 
-/// Tells a complete table from an increment, which has only the changed topics: a complete table contains the topics
-/// that every broker creates at start. Only a complete table may delete topics. Upstream deletes after an increment,
-/// too, and its documentation warns of that.
+/// Tells a complete table from an increment, which has only the changed topics: a complete table
+/// contains the topics that every broker creates at start. Only a complete table may delete topics.
+/// Upstream deletes after an increment, too, and its documentation warns of that.
 fn is_full_registration(topics: &BTreeMap<String, TopicConfig>) -> bool {
     topics.len() > 1 && topics.contains_key(SELF_TEST_TOPIC)
 }

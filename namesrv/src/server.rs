@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::namesrv::NamesrvConfig;
 use remoting::http::{self, HealthCheck};
 use remoting::listen;
 use remoting::server::{ServerConfig, serve};
@@ -14,7 +15,6 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::NamesrvConfig;
 use crate::kv_config::{self, KvConfigManager};
 use crate::processor::{MAX_PENDING_WRITE_BYTES, NamesrvRequestProcessor};
 use crate::state::NamesrvState;
@@ -65,7 +65,8 @@ impl HealthCheck for NamesrvHealthCheck {
 }
 
 impl NameServer {
-    /// Starts a name server; it listens when this returns. Port 0 takes a free port, see [`NameServer::address`].
+    /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
+    /// [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, StartError> {
         let ip: IpAddr = config
             .bind_address

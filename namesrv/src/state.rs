@@ -1,5 +1,5 @@
-//! The state that all connections of a name server share. It also removes brokers in batches and searches for silent
-//! brokers.
+//! The state that all connections of a name server share. It also removes brokers in batches and
+//! searches for silent brokers.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use config::namesrv::{ConfigUpdateError, NamesrvConfig};
 use config::properties::Properties;
 use parking_lot::{Mutex, RwLock};
 use protocol::{RemotingCommand, request_code as request, response_code as response};
@@ -14,7 +15,6 @@ use remoting::{Connection, LogThrottle, TlsContext};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ConfigUpdateError, NamesrvConfig};
 use crate::kv_config::{self, KvConfigManager, write_atomically};
 use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
@@ -22,9 +22,11 @@ use crate::route_info::{
     RegisterBrokerResult, RegistrationRejected, RouteInfoManager, RouteOptions,
 };
 
-/// Time between the start and the first search for silent brokers, as in upstream's `NamesrvController`.
+/// Time between the start and the first search for silent brokers, as in upstream's
+/// `NamesrvController`.
 const FIRST_SCAN: Duration = Duration::from_secs(5);
-/// A name server is ready after this time even without a registration: perhaps no broker exists yet.
+/// A name server is ready after this time even without a registration: perhaps no broker exists
+/// yet.
 const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
 pub(crate) struct NamesrvState {
@@ -34,8 +36,8 @@ pub(crate) struct NamesrvState {
     pub(crate) kv: RwLock<KvConfigManager>,
     pub(crate) metrics: NamesrvMetrics,
     pub(crate) tls: Arc<TlsContext>,
-    /// Connections through which brokers registered. They are needed to close those of silent brokers and to notify
-    /// members (905).
+    /// Connections through which brokers registered. They are needed to close those of silent
+    /// brokers and to notify members (905).
     brokers: Mutex<HashMap<ConnectionId, Weak<Connection>>>,
     unregistrations: mpsc::Sender<BrokerUnregistration>,
     registered_once: AtomicBool,
@@ -90,7 +92,8 @@ impl NamesrvState {
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
     ) -> Result<RegisterBrokerResult, RegistrationRejected> {
-        // The connection is stored before the entry, so every entry that can be found has its connection.
+        // The connection is stored before the entry, so every entry that can be found has its
+        // connection.
         self.brokers
             .lock()
             .insert(connection.id(), Arc::downgrade(connection));
@@ -163,13 +166,14 @@ impl NamesrvState {
         }
     }
 
-    /// Removes the brokers that have been silent for longer than their timeout at `now_ms`, and closes their
-    /// connections.
+    /// Removes the brokers that have been silent for longer than their timeout at `now_ms`, and
+    /// closes their connections.
     pub(crate) fn expire(&self, now_ms: i64) {
         if self.routes.read().expired(now_ms).is_empty() {
             return;
         }
-        // The search and the removal happen under one lock, so that a broker that registers in between is kept.
+        // The search and the removal happen under one lock, so that a broker that registers in
+        // between is kept.
         let (expired, notices) = {
             let mut routes = self.routes.write();
             let expired = routes.expired(now_ms);
@@ -227,7 +231,8 @@ impl NamesrvState {
         }
     }
 
-    /// Answers a change of the KV tables. A failure is also logged, because the client may ignore the response.
+    /// Answers a change of the KV tables. A failure is also logged, because the client may ignore
+    /// the response.
     pub(crate) fn kv_stored(
         &self,
         stored: Result<(), kv_config::KvConfigError>,
@@ -245,8 +250,8 @@ impl NamesrvState {
         RemotingCommand::error(response::SYSTEM_ERROR, error.to_string())
     }
 
-    /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory, and the response says
-    /// so.
+    /// UPDATE_NAMESRV_CONFIG (318). If the file cannot be written, the change is kept in memory,
+    /// and the response says so.
     pub(crate) fn update_config(&self, properties: &Properties) -> RemotingCommand {
         let (next, warnings) = match self.config.load().updated(properties) {
             Ok(updated) => updated,

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use namesrv::{NameServer, NamesrvConfig, StartError};
-use protocol::RemotingCommand;
 use protocol::body::{
     ClusterInfo, DataVersion, KVTable, RegisterBrokerBody, TopicConfig, TopicRouteData,
 };
-use protocol::{LanguageCode, request_code as request, response_code as response};
+use protocol::{LanguageCode, RemotingCommand, request_code as request, response_code as response};
 use remoting::{ClientConfig, RemotingClient};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,7 +50,8 @@ impl TestNameServer {
             .await
     }
 
-    /// Repeats the request until the response has the wanted code. Every round trip gives the server time to continue.
+    /// Repeats the request until the response has the wanted code. Every round trip gives the
+    /// server time to continue.
     async fn until(&self, topic: &str, wanted: i32) -> RemotingCommand {
         let asking = async {
             loop {
@@ -394,8 +394,8 @@ async fn a_name_server_may_be_told_to_wait_for_its_brokers() {
     f.server.shutdown().await;
 }
 
-/// A client on the second port gets the addresses that it can reach, and another client the brokers' own at the same
-/// time.
+/// A client on the second port gets the addresses that it can reach, and another client the
+/// brokers' own at the same time.
 #[tokio::test]
 async fn clients_outside_get_other_addresses() {
     // The port is free when the name server starts, unless another program takes it in this moment.

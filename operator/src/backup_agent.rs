@@ -33,7 +33,8 @@ pub struct BackupRequest {
 
 /// Requests to sidecars; tests replace this trait. Errors are sentences.
 pub trait BackupAgentClient: Send + Sync + 'static {
-    /// Asks the sidecar at `ip:port` for a backup. The same request again is the request how far it is.
+    /// Asks the sidecar at `ip:port` for a backup. The same request again is the request how far it
+    /// is.
     fn request_backup<'a>(
         &'a self,
         agent: &'a str,
@@ -85,7 +86,8 @@ impl BackupAgentClient for HttpBackupAgentClient {
     }
 }
 
-/// Why the sidecar at `ip:port` has made no backup for too long; `None` if all is well, or if it does not answer yet.
+/// Why the sidecar at `ip:port` has made no backup for too long; `None` if all is well, or if it
+/// does not answer yet.
 pub(crate) async fn overdue(agent: &str) -> Option<String> {
     let request = request(agent, Method::GET, "/backups", None);
     let response = tokio::time::timeout(TIMEOUT, request).await;

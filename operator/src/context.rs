@@ -43,8 +43,8 @@ pub struct ReconcileContext {
     pub metrics: Arc<OperatorMetrics>,
     /// Namespaces of the RocketClusters; empty: all.
     pub(crate) namespaces: Vec<String>,
-    /// All clusters, as they were seen last when one of them waited for its turn to be updated. The lock is held while a
-    /// cluster takes its turn.
+    /// All clusters, as they were seen last when one of them waited for its turn to be updated. The
+    /// lock is held while a cluster takes its turn.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
     /// Clusters that wait use this list again for so long.
     pub(crate) fleet_age: Duration,
@@ -55,8 +55,8 @@ pub struct ReconcileContext {
     pub(crate) without_topics: SnapshotCache<()>,
     pub(crate) clients: ClientCache,
     pub(crate) passwords: UserSecretCache,
-    /// Limits how many clusters use the API server at the same time. A cluster that only waits for its servers has no
-    /// slot, so it delays no other.
+    /// Limits how many clusters use the API server at the same time. A cluster that only waits for
+    /// its servers has no slot, so it delays no other.
     slots: Semaphore,
     reporter: Reporter,
     /// Number of consecutive failures, by namespace and name.
@@ -149,8 +149,9 @@ impl ReconcileContext {
             action: action.to_owned(),
             secondary: None,
         };
-        // Each event needs a new recorder. A shared one would combine events with the same reason and drop the notes of
-        // all but the first. Callers report only changes, so no event repeats.
+        // Each event needs a new recorder. A shared one would combine events with the same reason
+        // and drop the notes of all but the first. Callers report only changes, so no event
+        // repeats.
         let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
         if let Err(error) = recorder.publish(&event, about).await {
             tracing::debug!(%error, reason, "event not written");
@@ -179,8 +180,8 @@ impl ReconcileContext {
     }
 }
 
-/// Remembers what was applied last, and the resulting version of the object. So a reconcile of an unchanged cluster
-/// writes nothing.
+/// Remembers what was applied last, and the resulting version of the object. So a reconcile of an
+/// unchanged cluster writes nothing.
 #[derive(Default)]
 pub(crate) struct ApplyCache(Mutex<HashMap<ObjectKey, ApplyCacheEntry>>);
 

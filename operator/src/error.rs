@@ -1,4 +1,5 @@
-//! Why a reconcile stopped. The next one runs after a pause, which grows with each failure of the same object.
+//! Why a reconcile stopped. The next one runs after a pause, which grows with each failure of the
+//! same object.
 
 /// Why a reconcile stopped.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,6 @@
-//! A simulated Kubernetes: objects in a map, server-side apply, and preconditions. [`FakeKube::tick`] does the next step of
-//! all other programs: the StatefulSet controller, the kubelet, and the servers in the pods. Time passes only with
-//! `tick`.
+//! A simulated Kubernetes: objects in a map, server-side apply, and preconditions.
+//! [`FakeKube::tick`] does the next step of all other programs: the StatefulSet controller, the
+//! kubelet, and the servers in the pods. Time passes only with `tick`.
 
 pub(crate) mod chaos;
 mod groups;
@@ -49,7 +49,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) crashed: bool,
     /// Brokers that the name servers do not list.
     pub(crate) unregistered: BTreeSet<String>,
-    /// The highest number of pods that were missing or not ready at the same time, after all had been ready.
+    /// The highest number of pods that were missing or not ready at the same time, after all had
+    /// been ready.
     pub(crate) worst: usize,
     all_were_there: bool,
     /// Number of pods that were ready at the last tick, if all were.
@@ -245,8 +246,8 @@ impl FakeKube {
         state.there_now > 0 && pods.count() == state.there_now && state.behind.is_empty()
     }
 
-    /// One step of all other programs: StatefulSets create and delete pods, and pods start with the current files and
-    /// become ready.
+    /// One step of all other programs: StatefulSets create and delete pods, and pods start with the
+    /// current files and become ready.
     pub(crate) fn tick(&self) {
         let mut state = self.state();
         let sets: Vec<(FakeObjectKey, Value)> = state
@@ -947,7 +948,8 @@ impl FakeKubeState {
     }
 }
 
-/// Merges ports by their number. Ports that others added are kept, and a duplicate name is an error.
+/// Merges ports by their number. Ports that others added are kept, and a duplicate name is an
+/// error.
 fn merge_ports(spec: &mut Value, before: &Value) -> Result<(), String> {
     let (Some(ports), Some(before)) = (spec["ports"].as_array().cloned(), before.as_array()) else {
         return Ok(());
@@ -1160,7 +1162,8 @@ impl ClusterAdmin for FakeKube {
             return Box::pin(std::future::ready(Err(said)));
         }
         let mut state = self.state();
-        // A call to a broker counts like a write: the process may crash before or after it takes effect.
+        // A call to a broker counts like a write: the process may crash before or after it takes
+        // effect.
         state.calls += 1;
         let call = state.calls;
         let crash = state.crash.filter(|(at, _)| *at == call);

@@ -1,6 +1,6 @@
-//! Requests to name servers and brokers. The operator reads which configuration each of them runs with, whether every
-//! name server lists each broker, and how far brokers are behind. It also sets keys in running brokers and changes the
-//! members of dledger groups.
+//! Requests to name servers and brokers. The operator reads which configuration each of them runs
+//! with, whether every name server lists each broker, and how far brokers are behind. It also sets
+//! keys in running brokers and changes the members of dledger groups.
 //!
 //! Requests go to the IPs of the pods, so they work without DNS and Services.
 
@@ -20,6 +20,7 @@ use operator_core::plan::{
     ServerReport,
 };
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
+use protocol::constants::ORDER_TOPIC_CONFIG;
 use remoting::client::{ClientConfig, RemotingClient};
 
 use self::inventory::InventoryCache;
@@ -30,7 +31,8 @@ use crate::backup_agent;
 pub struct InspectRequest {
     pub name_servers: Vec<NameServerTarget>,
     pub brokers: Vec<BrokerTarget>,
-    /// Whether to read the topics and consumer groups of all masters, and the order topics of the name servers.
+    /// Whether to read the topics and consumer groups of all masters, and the order topics of the
+    /// name servers.
     pub inventory: bool,
     /// The group (`brokerName`) whose master is asked what consumers have not read.
     pub unread: Option<String>,
@@ -87,7 +89,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         changes: &'a BTreeMap<String, String>,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Creates topics and consumer groups of one broker on another one. The addresses have the form `ip:port`.
+    /// Creates topics and consumer groups of one broker on another one. The addresses have the form
+    /// `ip:port`.
     fn copy_metadata<'a>(
         &'a self,
         from: &'a str,
@@ -102,7 +105,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         lists: &'a BTreeMap<String, String>,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers' own addresses.
+    /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers'
+    /// own addresses.
     fn publish_external_addresses<'a>(
         &'a self,
         name_server: &'a str,
@@ -119,7 +123,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
 
 /// Limit for one request; a server that takes longer counts as not answering.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
-/// Idle connections are closed. Otherwise those to hundreds of clusters would need more memory than all the rest.
+/// Idle connections are closed. Otherwise those to hundreds of clusters would need more memory than
+/// all the rest.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the operator's connections to servers.
@@ -149,8 +154,8 @@ impl Default for RemotingAdmin {
 }
 
 impl RemotingAdmin {
-    /// Tells a broker which groups read its new topics. Otherwise it would not know those that are offline, and would count none of its
-    /// messages as unread when it is to be removed.
+    /// Tells a broker which groups read its new topics. Otherwise it would not know those that are
+    /// offline, and would count none of its messages as unread when it is to be removed.
     async fn register_consumer_groups(
         &self,
         from: &str,
@@ -158,7 +163,8 @@ impl RemotingAdmin {
         topics: &BTreeSet<String>,
     ) -> admin::Result<()> {
         for topic in topics {
-            // A group may have begun at the end of a queue with messages. An empty queue begins and ends at 0.
+            // A group may have begun at the end of a queue with messages. An empty queue begins and
+            // ends at 0.
             if self.admin.max_offset(to, topic, 0).await? > 0 {
                 continue;
             }
@@ -191,7 +197,10 @@ impl ClusterAdmin for RemotingAdmin {
             let asked = stream::iter(request.name_servers).map(|target| async move {
                 let mut report = self.name_server(&target).await;
                 if let Some((report, _)) = report.as_mut().filter(|_| with_inventory) {
-                    let lists = self.admin.kv_list_of(&target.address, ORDER_TOPICS).await;
+                    let lists = self
+                        .admin
+                        .kv_list_of(&target.address, ORDER_TOPIC_CONFIG)
+                        .await;
                     report.order_topics = lists.unwrap_or_default();
                 }
                 if report.is_none() {
@@ -279,7 +288,9 @@ impl ClusterAdmin for RemotingAdmin {
         Box::pin(async move {
             for name_server in name_servers {
                 for (topic, list) in lists {
-                    let set = self.admin.put_kv_on(name_server, ORDER_TOPICS, topic, list);
+                    let set = self
+                        .admin
+                        .put_kv_on(name_server, ORDER_TOPIC_CONFIG, topic, list);
                     set.await.map_err(error_message)?;
                 }
             }
@@ -332,9 +343,6 @@ impl ClusterAdmin for RemotingAdmin {
         })
     }
 }
-
-/// The namespace in which name servers keep the queues of order topics.
-const ORDER_TOPICS: &str = "ORDER_TOPIC_CONFIG";
 
 pub(crate) fn is_master(replication: &ReplicationStatus) -> bool {
     match replication {
@@ -420,7 +428,8 @@ impl RemotingAdmin {
     }
 }
 
-/// Whether the response came from this broker. After a pod is gone, another one may have its address.
+/// Whether the response came from this broker. After a pod is gone, another one may have its
+/// address.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerTarget) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)

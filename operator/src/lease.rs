@@ -1,9 +1,10 @@
-//! Elects one of several replicas with a Lease, by the rule of Kubernetes' client-go: a candidate takes over a Lease
-//! only after it has seen it **unchanged for its full duration, measured with its own monotonic clock**. The times in
-//! the Lease are for people; no decision depends on the clock of another machine.
+//! Elects one of several replicas with a Lease, by the rule of Kubernetes' client-go: a candidate
+//! takes over a Lease only after it has seen it **unchanged for its full duration, measured with
+//! its own monotonic clock**. The times in the Lease are for people; no decision depends on the
+//! clock of another machine.
 //!
-//! Losing the Lease does no harm: every write of the operator can be repeated, and brokers and name servers do not need
-//! the operator.
+//! Losing the Lease does no harm: every write of the operator can be repeated, and brokers and name
+//! servers do not need the operator.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,8 @@ use crate::error::is_conflict;
 
 /// How long a Lease is valid without a renewal.
 const DURATION: Duration = Duration::from_secs(15);
-/// A leader that could not renew the Lease for this long stops, well before another replica may take over.
+/// A leader that could not renew the Lease for this long stops, well before another replica may
+/// take over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// Pause between two attempts.
 const RETRY: Duration = Duration::from_secs(2);
@@ -82,8 +84,9 @@ impl LeaderElector {
         }
     }
 
-    /// Waits for the Lease, runs `work` while it holds the Lease, and releases it. The token given to `work` is
-    /// cancelled when the Lease is lost or when `shutdown` is cancelled. Returns whether the Lease was lost.
+    /// Waits for the Lease, runs `work` while it holds the Lease, and releases it. The token given
+    /// to `work` is cancelled when the Lease is lost or when `shutdown` is cancelled. Returns
+    /// whether the Lease was lost.
     pub async fn lead(
         mut self,
         shutdown: CancellationToken,
@@ -167,7 +170,8 @@ impl LeaderElector {
         if self.watch.next(&spec, &self.identity, Instant::now()) == LeaseAction::Wait {
             return Ok(false);
         }
-        // The write contains the resource version that was read, so if two candidates write, only one succeeds.
+        // The write contains the resource version that was read, so if two candidates write, only
+        // one succeeds.
         lease.spec = Some(self.spec(&spec, now));
         self.api
             .replace(&self.name, &PostParams::default(), &lease)

@@ -18,7 +18,8 @@ struct ReasonLabels {
     reason: String,
 }
 
-/// A condition of a RocketCluster. The names differ from the labels that Prometheus gives the operator's own pod.
+/// A condition of a RocketCluster. The names differ from the labels that Prometheus gives the
+/// operator's own pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ConditionLabels {
     cluster_namespace: String,
@@ -41,8 +42,8 @@ pub struct OperatorMetrics {
     conditions: Family<ConditionLabels, Gauge>,
 }
 
-/// Upper bounds of the histogram. A reconcile without changes takes milliseconds; one with a server that does not
-/// answer takes some seconds.
+/// Upper bounds of the histogram. A reconcile without changes takes milliseconds; one with a server
+/// that does not answer takes some seconds.
 const DURATION_BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0];
 
 impl Default for OperatorMetrics {

@@ -130,13 +130,15 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     signals.await.context("signal handler")
 }
 
-/// After hundreds of clusters were changed at once, most of the process's memory is free, but glibc keeps it.
+/// After hundreds of clusters were changed at once, most of the process's memory is free, but glibc
+/// keeps it.
 async fn trim_memory() {
     let mut tick = tokio::time::interval(MEMORY_TRIM_INTERVAL);
     loop {
         tick.tick().await;
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        // SAFETY: It locks the allocator like any allocation, and changes only memory that nobody uses.
+        // SAFETY: It locks the allocator like any allocation, and changes only memory that nobody
+        // uses.
         unsafe {
             libc::malloc_trim(0);
         }
@@ -157,7 +159,8 @@ pub fn check_installation(args: RunArgs) -> anyhow::Result<()> {
     })
 }
 
-/// Detects two mistakes of an installation at the start; otherwise only watches would fail again and again.
+/// Detects two mistakes of an installation at the start; otherwise only watches would fail again
+/// and again.
 async fn check(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketCluster>(client, args).await?;
     check_crd_served::<RocketTopic>(client, args).await?;

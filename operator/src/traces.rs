@@ -1,5 +1,6 @@
-//! Traces of reconciles with OpenTelemetry: each has a span, with one below it for every request to the Kubernetes API and
-//! to brokers. They are sent only if the standard variable `OTEL_EXPORTER_OTLP_ENDPOINT` names a collector.
+//! Traces of reconciles with OpenTelemetry: each has a span, with one below it for every request to
+//! the Kubernetes API and to brokers. They are sent only if the standard variable
+//! `OTEL_EXPORTER_OTLP_ENDPOINT` names a collector.
 
 use anyhow::Context as _;
 use opentelemetry::trace::TracerProvider as _;
@@ -7,9 +8,9 @@ use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Subscriber;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::registry::LookupSpan;
-use tracing_subscriber::{Layer, filter::LevelFilter};
 
 /// The variables that name a collector.
 const ENDPOINTS: [&str; 2] = [

@@ -30,8 +30,8 @@ pub(crate) enum BenchCommand {
 
 #[derive(Args, Debug, Clone)]
 pub(crate) struct CommonBenchArgs {
-    /// Address of the broker, host:port. No name server is asked. Default: the first broker of the running local
-    /// cluster, else 127.0.0.1:10911.
+    /// Address of the broker, host:port. No name server is asked. Default: the first broker of the
+    /// running local cluster, else 127.0.0.1:10911.
     #[arg(long)]
     broker: Option<String>,
     #[arg(long, default_value_t = 16)]
@@ -47,7 +47,8 @@ pub(crate) struct CommonBenchArgs {
     /// Send each message to the next queue; without it, each connection uses one queue.
     #[arg(long)]
     around: bool,
-    /// Send this many requests per second in all. Default: send the next request when a response arrives.
+    /// Send this many requests per second in all. Default: send the next request when a response
+    /// arrives.
     #[arg(long)]
     rate: Option<f64>,
     /// Length of the measurement in seconds.
@@ -56,7 +57,8 @@ pub(crate) struct CommonBenchArgs {
     /// Seconds of load before the measurement begins.
     #[arg(long, default_value_t = 2.0)]
     warmup: f64,
-    /// Process id of the broker, to measure its CPU time. Default: the local process that listens on its port.
+    /// Process id of the broker, to measure its CPU time. Default: the local process that listens
+    /// on its port.
     #[arg(long)]
     pid: Option<u32>,
     #[arg(short, long, value_parser = ["table", "json"], default_value = "table")]

@@ -11,16 +11,14 @@ use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, S
 use config::system_properties::SystemProperties;
 use remoting::{ClientConfig, TlsContext, tls};
 
-use crate::admin;
 use crate::backup::BackupCommand;
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertArgs;
-use crate::kubernetes;
 use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
 use crate::local::state::DataRoot;
 use crate::message::{ConsumeArgs, SendArgs};
-use crate::mqadmin;
 use crate::servers::MulticallProgram;
+use crate::{admin, kubernetes, mqadmin};
 
 /// Runs RocketMQ clusters on this computer, and manages any RocketMQ cluster.
 #[derive(Parser, Debug)]
@@ -46,7 +44,8 @@ pub(crate) struct GlobalArgs {
     /// The name servers were given with -n.
     #[arg(skip)]
     is_remote: bool,
-    /// Directory of the local clusters (default: $XDG_DATA_HOME/rocketcluster or ~/.local/share/rocketcluster)
+    /// Directory of the local clusters (default: $XDG_DATA_HOME/rocketcluster or
+    /// ~/.local/share/rocketcluster)
     #[arg(long, global = true, env = "ROCKETCTL_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The local cluster to use, if several are running
@@ -55,7 +54,8 @@ pub(crate) struct GlobalArgs {
     /// Use TLS, like -Dtls.enable=true for upstream's tools
     #[arg(long, global = true, env = "ROCKETCTL_TLS")]
     tls: bool,
-    /// File with the settings of TLS (tls.client.certPath and others; default: /etc/rocketmq/tls.properties if it exists)
+    /// File with the settings of TLS (tls.client.certPath and others; default:
+    /// /etc/rocketmq/tls.properties if it exists)
     #[arg(
         long,
         global = true,
@@ -63,7 +63,8 @@ pub(crate) struct GlobalArgs {
         value_name = "FILE"
     )]
     tls_config: Option<PathBuf>,
-    /// Directory with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use TLS, and check the servers
+    /// Directory with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use
+    /// TLS, and check the servers
     #[arg(long, global = true, env = "ROCKETCTL_TLS_DIR", value_name = "DIR")]
     tls_dir: Option<PathBuf>,
     /// File with a second CA to trust, while the servers move from one to the other
@@ -75,7 +76,8 @@ pub(crate) struct GlobalArgs {
         hide = true
     )]
     tls_extra_ca: Option<PathBuf>,
-    /// File with accessKey and secretKey, to sign requests (default: $ROCKETMQ_HOME/conf/tools.yml if it exists)
+    /// File with accessKey and secretKey, to sign requests (default: $ROCKETMQ_HOME/conf/tools.yml
+    /// if it exists)
     #[arg(
         long,
         global = true,
@@ -169,7 +171,8 @@ enum Command {
     Status(StatusArgs),
     /// Show the logs of a local cluster
     Logs(LogsArgs),
-    /// Make a RocketCluster file of the objects of apache/rocketmq-operator, or of StatefulSets with Apache RocketMQ
+    /// Make a RocketCluster file of the objects of apache/rocketmq-operator, or of StatefulSets
+    /// with Apache RocketMQ
     Convert(ConvertArgs),
     /// Send messages
     Send(SendArgs),
@@ -193,7 +196,8 @@ enum Command {
     /// Create, list and delete users, and import them from another broker
     #[command(subcommand)]
     User(admin::user::UserCommand),
-    /// Save the log, the topics and the consumer offsets of a broker group, and restore them to a point in time
+    /// Save the log, the topics and the consumer offsets of a broker group, and restore them to a
+    /// point in time
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Show the cluster in a browser
@@ -220,8 +224,8 @@ enum Command {
 }
 
 impl Command {
-    /// Why a global option has no effect on this command, if so. Such a call is refused, because its response would be about
-    /// another cluster than the user thinks.
+    /// Why a global option has no effect on this command, if so. Such a call is refused, because
+    /// its response would be about another cluster than the user thinks.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {
             (Self::Up(_), "local") => Some("the file names the cluster"),
@@ -236,7 +240,8 @@ impl Command {
     }
 }
 
-/// Only needed for the list of commands: [`MulticallProgram::pick`] handles these commands before the command line is parsed.
+/// Only needed for the list of commands: [`MulticallProgram::pick`] handles these commands before
+/// the command line is parsed.
 #[derive(Args, Debug)]
 struct PassthroughArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -283,7 +288,8 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Whether the user wrote the option in this call. A variable of the shell counts for the commands that can use it.
+/// Whether the user wrote the option in this call. A variable of the shell counts for the commands
+/// that can use it.
 fn is_given(matches: &ArgMatches, option: &str) -> bool {
     matches.value_source(option) == Some(ValueSource::CommandLine)
 }
@@ -375,7 +381,8 @@ fn run(cli: Cli) -> anyhow::Result<()> {
                 .and_then(|root| commands::local_broker(&root, global.local.as_deref()));
             crate::bench::run(&command, local.ok())
         }
-        // `MulticallProgram::pick` handles these commands. They only get here if options come before the command's name.
+        // `MulticallProgram::pick` handles these commands. They only get here if options come
+        // before the command's name.
         Command::NameServer(_)
         | Command::Mqbroker(_)
         | Command::Mqadmin(_)

@@ -21,23 +21,29 @@ pub(crate) struct ConsoleArgs {
     /// Address to listen on. Without --sign-in, everybody who reaches it can read all messages
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = default_address())]
     listen: SocketAddr,
-    /// Let pages change the cluster, for example create topics and reset offsets (default: they only show it)
+    /// Let pages change the cluster, for example create topics and reset offsets (default: they
+    /// only show it)
     #[arg(long)]
     allow_changes: bool,
-    /// Everybody has to sign in with a user of the brokers, whose permissions then decide what pages show and change
+    /// Everybody has to sign in with a user of the brokers, whose permissions then decide what
+    /// pages show and change
     #[arg(long)]
     sign_in: bool,
-    /// People sign in at a proxy, which sends their name in this header, such as X-Forwarded-User. The console acts as the
-    /// user of the brokers with this name, so it needs the credentials of a super user
+    /// People sign in at a proxy, which sends their name in this header, such as X-Forwarded-User.
+    /// The console acts as the user of the brokers with this name, so it needs the credentials of a
+    /// super user
     #[arg(long, value_name = "HEADER", value_parser = str::parse::<console::HeaderName>)]
     user_header: Option<console::HeaderName>,
-    /// Address or network of this proxy, such as 10.0.0.0/8; may be repeated (default: this computer)
+    /// Address or network of this proxy, such as 10.0.0.0/8; may be repeated (default: this
+    /// computer)
     #[arg(long, value_name = "ADDRESS", requires = "user_header", value_parser = console::network)]
     proxy: Vec<console::IpNet>,
-    /// Another name under which browsers reach a console that listens on a loopback address; may be repeated
+    /// Another name under which browsers reach a console that listens on a loopback address; may be
+    /// repeated
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// Path below which a proxy serves the console, such as /console, if the proxy does not send X-Forwarded-Prefix
+    /// Path below which a proxy serves the console, such as /console, if the proxy does not send
+    /// X-Forwarded-Prefix
     #[arg(long, value_name = "PATH", value_parser = path)]
     path: Option<String>,
 }

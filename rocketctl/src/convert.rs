@@ -1,5 +1,5 @@
-//! `rocketctl convert`: makes a RocketCluster of the `Broker` and `NameService` objects of apache/rocketmq-operator, or of
-//! StatefulSets that run Apache RocketMQ, and says what is lost.
+//! `rocketctl convert`: makes a RocketCluster of the `Broker` and `NameService` objects of
+//! apache/rocketmq-operator, or of StatefulSets that run Apache RocketMQ, and says what is lost.
 
 use std::path::PathBuf;
 
@@ -287,7 +287,8 @@ fn convert_broker(
     };
     old.files = files_of(&spec["volumes"], objects, &mut old.lost);
     let mut new = old.spec();
-    // The old operator named the brokers after the object, so producers and offsets find them again.
+    // The old operator named the brokers after the object, so producers and offsets find them
+    // again.
     add(&mut new, "broker", "namePrefix", Some(name.into()));
     add_common(&mut new, "broker", broker, &mut old.lost);
     if let Some(service) = name_service {
@@ -330,7 +331,8 @@ fn files_of<'a>(volumes: &Value, objects: &'a [Value], lost: &mut Vec<String>) -
     files
 }
 
-/// StatefulSets that run Apache's programs: those with masters, those with slaves, and the name servers.
+/// StatefulSets that run Apache's programs: those with masters, those with slaves, and the name
+/// servers.
 fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let runs = |program: &str| -> Vec<&Value> {
         let is_it = |o: &&Value| {
@@ -375,7 +377,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
         }
     }
     if old.elects {
-        // All members of a group are in one StatefulSet or in several; their number is that of all brokers.
+        // All members of a group are in one StatefulSet or in several; their number is that of all
+        // brokers.
         (old.groups, old.slaves) = (1, old.groups + old.slaves - 1);
     } else {
         old.groups = old.groups.max(1);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use remoting::Credentials;
 
-/// Reads a file as upstream's tools have it (`conf/tools.yml`). Without one, `ROCKETMQ_ACCESS_KEY` and
-/// `ROCKETMQ_SECRET_KEY` count, then the file in `ROCKETMQ_HOME`. There is no option for the secret, because others could
-/// read it in the list of processes.
+/// Reads a file as upstream's tools have it (`conf/tools.yml`). Without one, `ROCKETMQ_ACCESS_KEY`
+/// and `ROCKETMQ_SECRET_KEY` count, then the file in `ROCKETMQ_HOME`. There is no option for the
+/// secret, because others could read it in the list of processes.
 pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
     if let Some(file) = file {
         return Ok(Some(Arc::new(from_file(file)?)));
@@ -28,7 +28,8 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
 const ACCESS_KEY: &str = "ROCKETMQ_ACCESS_KEY";
 const SECRET_KEY: &str = "ROCKETMQ_SECRET_KEY";
 
-/// Half of a user is an error: without one, this program may sign as the super user of a local cluster.
+/// Half of a user is an error: without one, this program may sign as the super user of a local
+/// cluster.
 fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Option<Credentials>> {
     for (name, value) in [(ACCESS_KEY, &access_key), (SECRET_KEY, &secret_key)] {
         if value.as_ref().is_some_and(String::is_empty) {

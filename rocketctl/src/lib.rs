@@ -1,10 +1,11 @@
-//! `rocketctl`, one program that contains everything: the laptop runner (`up`, `down`, `status`, `logs`), mqadmin's
-//! commands, a small producer and consumer, a load generator, and the servers. Its name or first argument selects a
-//! server.
+//! `rocketctl`, one program that contains everything: the laptop runner (`up`, `down`, `status`,
+//! `logs`), mqadmin's commands, a small producer and consumer, a load generator, and the servers.
+//! Its name or first argument selects a server.
 //!
-//! `local` runs a RocketCluster on this computer, `admin` sends administrative requests, `mqadmin` has the commands of
-//! upstream's tool, `message` sends and consumes, `bench` measures, `console` serves web pages, `kubernetes` is the kubectl plugin, and `convert`
-//! reads the objects of other operators. `backup` saves and restores the store of a broker.
+//! `local` runs a RocketCluster on this computer, `admin` sends administrative requests, `mqadmin`
+//! has the commands of upstream's tool, `message` sends and consumes, `bench` measures, `console`
+//! serves web pages, `kubernetes` is the kubectl plugin, and `convert` reads the objects of other
+//! operators. `backup` saves and restores the store of a broker.
 
 #[macro_use]
 mod output;

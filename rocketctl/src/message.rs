@@ -1,4 +1,5 @@
-//! The commands `send` and `consume`: a small producer and consumer for trying a cluster and for looking into a topic.
+//! The commands `send` and `consume`: a small producer and consumer for trying a cluster and for
+//! looking into a topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -7,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use admin::{
-    AdminClient, AdminError, MessageExt, SendResult, TEMPLATE_TOPIC, TOOLS_GROUP, publish_queues,
-    send_to, unique_id,
+    AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues, send_to,
+    unique_id,
 };
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -17,6 +18,7 @@ use protocol::body::{
     MessageModel, MessageQueue, PERM_READ, SubscriptionData, TopicRouteData,
 };
 use protocol::compression::DecompressError;
+use protocol::constants::AUTO_CREATE_TOPIC_KEY_TOPIC;
 use protocol::header::{
     GetConsumerListByGroupRequestHeader, PullMessageRequestHeader, PullMessageResponseHeader,
     UnregisterClientRequestHeader,
@@ -78,19 +80,22 @@ pub(crate) struct SendArgs {
 pub(crate) struct ConsumeArgs {
     #[arg(short = 't', long)]
     topic: String,
-    /// Consume as a member of this group: the members share the queues, and the group's offsets are stored
+    /// Consume as a member of this group: the members share the queues, and the group's offsets are
+    /// stored
     #[arg(short = 'g', long)]
     group: Option<String>,
     /// Only messages with these tags, as `a || b`
     #[arg(long, default_value = "*")]
     tags: String,
-    /// Begin with the oldest stored message (default: only new messages; a group continues at its stored offsets)
+    /// Begin with the oldest stored message (default: only new messages; a group continues at its
+    /// stored offsets)
     #[arg(long)]
     from_first: bool,
     /// Stop after this many messages
     #[arg(short = 'c', long)]
     count: Option<u64>,
-    /// Wait for more messages at the end of the queues (the default, unless only --from-first is given)
+    /// Wait for more messages at the end of the queues (the default, unless only --from-first is
+    /// given)
     #[arg(short = 'F', long)]
     follow: bool,
     #[arg(short = 'o', long, value_enum, default_value_t)]
@@ -116,7 +121,7 @@ pub(crate) async fn writable_queues(
     let route = match admin.topic_route(topic).await? {
         Some(route) => route,
         // The first send creates the topic if brokers allow it.
-        None => admin.topic_route(TEMPLATE_TOPIC).await?.with_context(|| {
+        None => admin.topic_route(AUTO_CREATE_TOPIC_KEY_TOPIC).await?.with_context(|| {
             format!("no broker has the topic {topic}, and brokers do not create topics automatically: `rocketctl topic create {topic}`")
         })?,
     };
@@ -213,8 +218,8 @@ impl CliProducer<'_> {
         }
         push_property(&mut properties, "UNIQ_KEY", unique.as_bytes());
         push_property(&mut properties, property::WAIT, b"true");
-        // The queues are used in turn, beginning with a different one for each call. If a broker refuses, the next
-        // broker gets the message.
+        // The queues are used in turn, beginning with a different one for each call. If a broker
+        // refuses, the next broker gets the message.
         let start = usize::try_from(now_ms())
             .unwrap_or(0)
             .wrapping_add(usize::try_from(self.sent).unwrap_or(0));
@@ -272,7 +277,8 @@ impl CliProducer<'_> {
     }
 }
 
-/// The queues for a message, in the order in which they are tried: one of each master, and others only if there are few masters.
+/// The queues for a message, in the order in which they are tried: one of each master, and others
+/// only if there are few masters.
 fn attempts(
     queues: &[(MessageQueue, String)],
     start: usize,
@@ -300,7 +306,8 @@ fn read_queues(route: &TopicRouteData, topic: &str) -> BTreeMap<MessageQueue, St
     queues
 }
 
-/// The queues of one member by upstream's `AllocateMessageQueueAveragely`. All members compute the same distribution.
+/// The queues of one member by upstream's `AllocateMessageQueueAveragely`. All members compute the
+/// same distribution.
 pub(crate) fn allocate<'a>(
     queues: &'a [MessageQueue],
     members: &BTreeSet<String>,
@@ -376,7 +383,8 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
         tags,
         from_first: args.from_first,
     });
-    // A topic that does not exist yet may be created later. If the command does not wait for messages, it is a mistake.
+    // A topic that does not exist yet may be created later. If the command does not wait for
+    // messages, it is a mistake.
     let ends = args.from_first && !args.follow && args.count.is_none();
     if ends || args.count.is_some() {
         route(&consumer.admin, &args.topic).await?;
@@ -593,7 +601,8 @@ impl CliConsumer {
                 .await?
         };
         if self.named {
-            // Stores the first offset, so that the group begins here even if this member reads no message.
+            // Stores the first offset, so that the group begins here even if this member reads no
+            // message.
             self.admin
                 .update_consumer_offset(address, &self.group, &queue.topic, queue.queue_id, first)
                 .await?;
@@ -677,7 +686,8 @@ async fn read(
             }
             let (messages, next, _) = consumer.pull(&address, &queue, from).await?;
             for message in messages {
-                // The broker filters only by the hash of the tag, so each client must compare the tag itself.
+                // The broker filters only by the hash of the tag, so each client must compare the
+                // tag itself.
                 let tag = message
                     .properties
                     .get(property::TAGS)

@@ -1,5 +1,5 @@
-//! Output: tables for people, JSON and YAML for programs. Colours are used only on a terminal, and never with
-//! `NO_COLOR`.
+//! Output: tables for people, JSON and YAML for programs. Colours are used only on a terminal, and
+//! never with `NO_COLOR`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// `println!` for results. If the reader has closed the output, as `head` does, the program ends without an error.
+/// `println!` for results. If the reader has closed the output, as `head` does, the program ends
+/// without an error.
 macro_rules! say {
     () => { $crate::output::write_out(format_args!("\n")) };
     ($($arg:tt)*) => { $crate::output::write_out(format_args!("{}\n", format_args!($($arg)*))) };
@@ -34,7 +35,8 @@ pub(crate) fn print(text: &str) {
     write_out(format_args!("{text}"));
 }
 
-/// A line with text of others, such as a message. On a terminal, its control characters are shown and have no effect.
+/// A line with text of others, such as a message. On a terminal, its control characters are shown
+/// and have no effect.
 pub(crate) fn sanitize(line: &str) -> Cow<'_, str> {
     if std::io::stdout().is_terminal() {
         escaped(line, "\t")

@@ -1,5 +1,5 @@
-//! Runs `rocketctl` as one of the servers, `mqnamesrv` or `mqbroker`, or as `mqshutdown`, which stops servers that were
-//! started without `rocketctl up`.
+//! Runs `rocketctl` as one of the servers, `mqnamesrv` or `mqbroker`, or as `mqshutdown`, which
+//! stops servers that were started without `rocketctl up`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -34,8 +34,8 @@ impl MulticallProgram {
         }
     }
 
-    /// Selects the program by the name of the executable or by the first argument. Also returns the arguments,
-    /// beginning with that name.
+    /// Selects the program by the name of the executable or by the first argument. Also returns the
+    /// arguments, beginning with that name.
     pub(crate) fn pick(args: &[OsString]) -> Option<(Self, &[OsString])> {
         let called = args
             .first()
@@ -68,7 +68,8 @@ impl MulticallProgram {
     }
 }
 
-/// Ends this process when its supervisor ends. Otherwise the next supervisor could not start the pod again.
+/// Ends this process when its supervisor ends. Otherwise the next supervisor could not start the
+/// pod again.
 fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
@@ -84,8 +85,9 @@ fn exit_with_supervisor() -> Result<()> {
     Ok(())
 }
 
-/// `mqshutdown namesrv|broker`: sends SIGTERM to every such process of this user, as upstream's script does. Pods of a
-/// local cluster are left out, because their supervisor would restart them; `rocketctl down` stops them.
+/// `mqshutdown namesrv|broker`: sends SIGTERM to every such process of this user, as upstream's
+/// script does. Pods of a local cluster are left out, because their supervisor would restart them;
+/// `rocketctl down` stops them.
 fn shutdown(args: &[OsString]) -> Result<()> {
     let wanted = match args.get(1).and_then(|a| a.to_str()) {
         Some("namesrv") => "mqnamesrv",

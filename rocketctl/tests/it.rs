@@ -1,4 +1,5 @@
-//! Tests of the laptop runner with real processes. Every test has its own data directory and therefore its own network.
+//! Tests of the laptop runner with real processes. Every test has its own data directory and
+//! therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "it/containers.rs"]
@@ -365,7 +366,8 @@ fn a_group_shares_its_progress() {
     );
 }
 
-/// Every family of commands once. `tests/clients/run.sh mqadmin-ours` compares the whole output with that of Apache's tool.
+/// Every family of commands once. `tests/clients/run.sh mqadmin-ours` compares the whole output
+/// with that of Apache's tool.
 #[test]
 fn commands_of_mqadmin_work_on_a_local_cluster() {
     let f = LocalClusterFixture::new();
@@ -657,7 +659,8 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     let table = f.ok(&["status"]);
     assert!(table.contains("slave") && table.contains("0 B"), "{table}");
 
-    // After a change of the mode only the masters restart, because slaves work the same way in both modes.
+    // After a change of the mode only the masters restart, because slaves work the same way in both
+    // modes.
     let slaves = |f: &LocalClusterFixture| -> Vec<Value> {
         ["demo-broker-0-1", "demo-broker-1-1"]
             .map(|name| f.pod(name)["pid"].clone())
@@ -729,7 +732,8 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
         );
     }
 
-    // The leader is killed. Another member with all messages is elected, before or after the killed one is back.
+    // The leader is killed. Another member with all messages is elected, before or after the killed
+    // one is back.
     let mut led = None;
     wait_until("a leader", || {
         led = leader(&f);
@@ -774,8 +778,8 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         assert_eq!(now.len(), members as usize);
         assert_eq!(now[..3], three, "nobody was restarted");
     }
-    // Two of five members may fail. The three others include new members, and members that returned with their old
-    // data.
+    // Two of five members may fail. The three others include new members, and members that returned
+    // with their old data.
     for (_, pid) in &three[1..] {
         let pid = i32::try_from(pid.as_i64().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();

@@ -142,7 +142,7 @@ fi
 original() { ORIGINAL_SERVERS=$out ROCKETCLUSTER_BIN=$bin "$suite"; }
 if has replication; then
   now "the scenarios of ours and upstream in one group, and with users"
-  suite=$(../suite.sh original) || exit 1
+  suite=$(../suite.sh upstream) || exit 1
 fi
 jvm() { # jvm VERSION CLASS OPTIONS...: starts an original server
   local version=$1; shift

@@ -19,8 +19,8 @@ use crate::scenarios::{NAMESRV, RATE, cluster};
 /// Messages of each client that speaks gRPC.
 const MESSAGES: u32 = 200;
 
-/// One client uses only addresses of the nodes, another one only those inside, at the same time. The VIP channel port answers
-/// under both.
+/// One client uses only addresses of the nodes, another one only those inside, at the same time.
+/// The VIP channel port answers under both.
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["access"] = json!({"type": "NodePort", "firstPort": 30100});
@@ -94,8 +94,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
     Ok(())
 }
 
-/// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted with their
-/// StatefulSet.
+/// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted
+/// with their StatefulSet.
 pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> {
     let storage = json!({"storage": {"size": "1Gi", "whenDeleted": "Delete"}});
     space.apply(&cluster("demo", "2m-2s-sync", storage)).await?;

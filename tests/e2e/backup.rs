@@ -95,9 +95,9 @@ async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
     Ok(bodies.collect::<Vec<_>>().join(" "))
 }
 
-/// Messages are partly consumed, a backup is requested, and the cluster goes on. Then it is deleted. A new cluster with
-/// another name has everything up to the last message, another one the state of the requested backup, and consumers
-/// continue where they were.
+/// Messages are partly consumed, a backup is requested, and the cluster goes on. Then it is
+/// deleted. A new cluster with another name has everything up to the last message, another one the
+/// state of the requested backup, and consumers continue where they were.
 async fn begin_with_backups(
     space: TestNamespace,
     old: &str,

@@ -16,8 +16,8 @@ use crate::kubernetes::{TestNamespace, is_ready, run, wait_until};
 
 /// Versions of the Apache Java clients in the image.
 pub(crate) const JAVA: [&str; 2] = ["4.9.8", "5.3.3"];
-/// Limit of the wait for a client's next line, in case the client hangs. Otherwise it stops by itself when no message
-/// arrives for five minutes.
+/// Limit of the wait for a client's next line, in case the client hangs. Otherwise it stops by
+/// itself when no message arrives for five minutes.
 const LINE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Lines about a phase begin with this text.
@@ -26,7 +26,8 @@ const PHASE: &str = "phase ";
 /// The last lines of a client's errors that are kept.
 const LAST_ERRORS: usize = 60;
 
-/// Counts failed sends by their reason. Ids and times are cut off, so that equal reasons are counted together.
+/// Counts failed sends by their reason. Ids and times are cut off, so that equal reasons are
+/// counted together.
 fn failures_by_reason(errors: &str) -> BTreeMap<&str, usize> {
     let mut kinds = BTreeMap::new();
     for line in errors.lines().filter_map(|l| l.strip_prefix("send: ")) {
@@ -50,7 +51,8 @@ pub(crate) struct ClientPod {
 pub(crate) struct TrafficReport {
     pub(crate) acked: u64,
     pub(crate) missing: u64,
-    /// Sends that failed although the client had retried by itself; each was repeated until it was acknowledged.
+    /// Sends that failed although the client had retried by itself; each was repeated until it was
+    /// acknowledged.
     #[serde(default)]
     pub(crate) refused: u64,
     /// Messages received more than once.
@@ -165,7 +167,8 @@ impl ClientPod {
         self.exec(&[&program, arguments].concat())
     }
 
-    /// Starts a producer that checks its messages and a push consumer, and waits until messages arrive.
+    /// Starts a producer that checks its messages and a push consumer, and waits until messages
+    /// arrive.
     pub(crate) async fn start_traffic(
         &self,
         version: &str,
@@ -346,8 +349,8 @@ impl RunningTraffic {
         lines[lines.len().saturating_sub(LAST_ERRORS)..].join("\n")
     }
 
-    /// The numbers since the last phase, or since the first message, up to a send that is acknowledged now. The client
-    /// continues.
+    /// The numbers since the last phase, or since the first message, up to a send that is
+    /// acknowledged now. The client continues.
     pub(crate) async fn phase(&mut self) -> Result<TrafficReport> {
         let input = self.child.stdin.as_mut().context("its input")?;
         input.write_all(b"\n").await?;
@@ -358,7 +361,8 @@ impl RunningTraffic {
         Ok(report)
     }
 
-    /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if one is missing.
+    /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if
+    /// one is missing.
     pub(crate) async fn end(mut self) -> Result<TrafficReport> {
         drop(self.child.stdin.take());
         let line = self.line_with("{").await?;

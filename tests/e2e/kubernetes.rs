@@ -1,4 +1,5 @@
-//! Helpers of the scenarios: they create namespaces, apply manifests, wait, and collect information after a failure.
+//! Helpers of the scenarios: they create namespaces, apply manifests, wait, and collect information
+//! after a failure.
 //!
 //! Reads use the client library. Commands that a user types (`kubectl`, `helm`) are run as such.
 
@@ -46,7 +47,8 @@ pub(crate) struct TestEnvironment {
     nodes: usize,
     /// Collected numbers of all scenarios.
     pub(crate) stats: DisruptionStats,
-    /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests cut a node's power.
+    /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests
+    /// cut a node's power.
     pub(crate) scripts: Option<PathBuf>,
 }
 
@@ -279,8 +281,8 @@ pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<St
     Ok(out)
 }
 
-/// Repeats `look` until it returns `Ok`. It fails when the error has not changed for [`TIMEOUT`], because on a slow
-/// machine the whole wait may take long. The last error is reported.
+/// Repeats `look` until it returns `Ok`. It fails when the error has not changed for [`TIMEOUT`],
+/// because on a slow machine the whole wait may take long. The last error is reported.
 pub(crate) async fn wait_until<T>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<T>,
@@ -439,8 +441,8 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
             .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Finds out which pods are restarting: those that are missing, stopping, or new and not ready yet. A pod that is only
-/// not ready for a while does not count, for example a slave without its master.
+/// Finds out which pods are restarting: those that are missing, stopping, or new and not ready yet.
+/// A pod that is only not ready for a while does not count, for example a slave without its master.
 #[derive(Default)]
 pub(crate) struct RestartTracker {
     /// The uid with which each pod was ready last.

@@ -1,9 +1,10 @@
-//! End-to-end tests on a real Kubernetes, with the Helm chart, the examples, unmodified clients in pods, and failures.
+//! End-to-end tests on a real Kubernetes, with the Helm chart, the examples, unmodified clients in
+//! pods, and failures.
 //!
-//! `run.sh` builds the images, starts a cluster (or uses the one in `E2E_KUBECONFIG`), loads the images and runs this
-//! program. Each scenario has its own namespaces, which enforce the pod security standard "restricted". An argument
-//! selects the scenarios whose name contains it. There are no fixed sleeps: every wait checks a condition, has a limit,
-//! and reports what it saw last.
+//! `run.sh` builds the images, starts a cluster (or uses the one in `E2E_KUBECONFIG`), loads the
+//! images and runs this program. Each scenario has its own namespaces, which enforce the pod
+//! security standard "restricted". An argument selects the scenarios whose name contains it. There
+//! are no fixed sleeps: every wait checks a condition, has a limit, and reports what it saw last.
 
 mod access;
 mod backup;
@@ -25,14 +26,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
 use futures::{FutureExt as _, StreamExt as _};
-
 use kubernetes::TestEnvironment;
 use scenarios::{SCENARIOS, Scenario};
 
-/// Longest time of a scenario. Its waits fail by themselves when nothing changes; this limit is for endless changes.
+/// Longest time of a scenario. Its waits fail by themselves when nothing changes; this limit is for
+/// endless changes.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// How many scenarios run at the same time, by the number of cores. They spend most of their time waiting.
+/// How many scenarios run at the same time, by the number of cores. They spend most of their time
+/// waiting.
 fn concurrency() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get) + 1
 }

@@ -1,4 +1,5 @@
-//! Scenarios of daily operation: a new version of the operator, and what users ask for while a cluster runs.
+//! Scenarios of daily operation: a new version of the operator, and what users ask for while a
+//! cluster runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,8 +35,8 @@ fn cluster_of(pod: &str) -> &str {
     pod.split('-').next().unwrap_or(pod)
 }
 
-/// Five clusters run when the operator is upgraded. Four are restarted one after the other, and the fifth only when its
-/// user asks for it.
+/// Five clusters run when the operator is upgraded. Four are restarted one after the other, and the
+/// fifth only when its user asks for it.
 pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
     space: TestNamespace,
 ) -> Result<()> {
@@ -85,8 +86,8 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
     played
 }
 
-/// Waits until all pods of these clusters have the new image. Fails if pods of two clusters are restarting at the same
-/// time. Returns the clusters in the order of their first restart.
+/// Waits until all pods of these clusters have the new image. Fails if pods of two clusters are
+/// restarting at the same time. Returns the clusters in the order of their first restart.
 async fn wait_replaced_sequentially(
     space: &TestNamespace,
     before: &BTreeMap<String, Pod>,
@@ -152,8 +153,8 @@ pub(crate) async fn writable(space: &TestNamespace, topic: &str) -> Result<BTree
     Ok(queues.map(|queue| queue.broker_name).collect())
 }
 
-/// While messages flow, a broker is fenced, restarted and released. Then the whole cluster sleeps and wakes up with all
-/// messages, although its volumes would be deleted by any other scaling.
+/// While messages flow, a broker is fenced, restarted and released. Then the whole cluster sleeps
+/// and wakes up with all messages, although its volumes would be deleted by any other scaling.
 pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     space: TestNamespace,
 ) -> Result<()> {
@@ -229,7 +230,8 @@ pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     clients.consume(NAMESRV, "kept", COUNT).await.map(drop)
 }
 
-/// `kubectl delete --cascade=orphan` and `kubectl apply` again: nothing is restarted, and all objects have an owner.
+/// `kubectl delete --cascade=orphan` and `kubectl apply` again: nothing is restarted, and all
+/// objects have an owner.
 pub(crate) async fn an_orphaned_cluster_is_adopted(space: TestNamespace) -> Result<()> {
     let manifest = cluster("demo", "multi-master", json!({}));
     space.apply(&manifest).await?;
@@ -350,7 +352,8 @@ fn process_of(pod: &Pod, program: &str) -> Result<Pid> {
     found.with_context(|| format!("no process {program} of {}", pod.name_any()))
 }
 
-/// A master hangs when a rolling restart begins. The restart waits for it and then takes its slave first.
+/// A master hangs when a rolling restart begins. The restart waits for it and then takes its slave
+/// first.
 pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     space: TestNamespace,
 ) -> Result<()> {
@@ -381,7 +384,8 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     kill_process(master, Signal::CONT)?;
     seen?;
     let order = replace_all(&space, "broker", &before).await?;
-    // On a slow machine Kubernetes may have declared the master not ready. Then it may restart first.
+    // On a slow machine Kubernetes may have declared the master not ready. Then it may restart
+    // first.
     ensure!(
         !stayed_ready || order == ["demo-broker-0-1", "demo-broker-0-0"],
         "{order:?}"
@@ -390,8 +394,8 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     flow.end().await.map(drop)
 }
 
-/// The chart's own test passes, an upgrade brings the new definition, a second replica does not lead, and uninstalling
-/// touches no cluster.
+/// The chart's own test passes, an upgrade brings the new definition, a second replica does not
+/// lead, and uninstalling touches no cluster.
 pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let helm = async |arguments: &[&str]| {

@@ -1,5 +1,5 @@
-//! Scenarios with several copies of each message: rolling restarts, lost masters, changes of the mode and of the number
-//! of copies, elections.
+//! Scenarios with several copies of each message: rolling restarts, lost masters, changes of the
+//! mode and of the number of copies, elections.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,8 @@ use crate::scenarios::{
 
 /// Number of messages that are stored before a failure.
 const KEPT: u32 = 300;
-/// Longest gap in sends (ms) that an election or a client's change to another broker may cause on a busy machine.
+/// Longest gap in sends (ms) that an election or a client's change to another broker may cause on a
+/// busy machine.
 const GAP: u64 = 10_000;
 /// The same when a machine loses its power, because the client's own timeouts are added.
 pub(crate) const POWER_GAP: u64 = 30_000;
@@ -83,8 +84,8 @@ pub(crate) async fn an_elected_group_serves_and_rolls(space: TestNamespace) -> R
     serve_and_roll(space, "dledger", 1, 3).await
 }
 
-/// Starts a cluster, checks it with unmodified clients, and restarts it with a new image while messages are sent. In
-/// each group slaves and followers must restart before the master.
+/// Starts a cluster, checks it with unmodified clients, and restarts it with a new image while
+/// messages are sent. In each group slaves and followers must restart before the master.
 async fn serve_and_roll(
     space: TestNamespace,
     mode: &str,
@@ -140,7 +141,8 @@ async fn serve_and_roll(
     check_send_gap(GAP, &report)
 }
 
-/// Prevents Kubernetes from creating new pods, with a quota. To the others this looks like a broken machine.
+/// Prevents Kubernetes from creating new pods, with a quota. To the others this looks like a broken
+/// machine.
 pub(crate) async fn block_pod_creation(space: &TestNamespace) -> Result<()> {
     let quota: ResourceQuota = serde_json::from_value(
         json!({"metadata": {"name": "no-new-pods"}, "spec": {"hard": {"pods": "0"}}}),
@@ -190,8 +192,8 @@ async fn wait_deleted(space: &TestNamespace, pod: &str, uid: Option<String>) -> 
     .await
 }
 
-/// A master's pod is lost and stays away. Consumers read its messages from the slave, and producers use the other
-/// group. When it is back, no acknowledged message is missing.
+/// A master's pod is lost and stays away. Consumers read its messages from the slave, and producers
+/// use the other group. When it is back, no acknowledged message is missing.
 pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "2m-2s-sync", json!({})))
@@ -231,8 +233,8 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     check_send_gap(GAP, &report)
 }
 
-/// Runs `work`, and fails if two pods of a group restart at the same time. Pods with an ordinal of `replicas` or higher
-/// are being removed and do not count.
+/// Runs `work`, and fails if two pods of a group restart at the same time. Pods with an ordinal of
+/// `replicas` or higher are being removed and do not count.
 async fn one_of_a_group_at_a_time<T>(
     space: &TestNamespace,
     replicas: &Cell<usize>,
@@ -261,8 +263,9 @@ async fn one_of_a_group_at_a_time<T>(
     }
 }
 
-/// While messages flow, a slave gets an empty volume on request and copies everything. Then the master is lost, and
-/// consumers find every message in that copy. The master's own volume is kept in spite of a request.
+/// While messages flow, a slave gets an empty volume on request and copies everything. Then the
+/// master is lost, and consumers find every message in that copy. The master's own volume is kept
+/// in spite of a request.
 pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Result<()> {
     const REBUILD: &str = "rocketcluster.io/rebuild";
     let manifest = cluster("demo", "2m-2s-sync", json!({"groups": 1}));
@@ -308,8 +311,8 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Resu
     clients.consume(NAMESRV, "kept", KEPT).await.map(drop)
 }
 
-/// Changes from one broker to four with two copies of every message, then to more copies and back, without an
-/// interruption.
+/// Changes from one broker to four with two copies of every message, then to more copies and back,
+/// without an interruption.
 pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -329,14 +332,16 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
             ("2m-2s-sync", 2, 4),
             ("multi-master", 1, 2),
         ] {
-            // From now on the pods to be removed may go. New pods count after they have been ready once.
+            // From now on the pods to be removed may go. New pods count after they have been ready
+            // once.
             replicas.set(copies);
             let broker = json!({"groups": 2, "replicasPerGroup": copies});
             space
                 .patch("demo", &json!({"spec": {"mode": mode, "broker": broker}}))
                 .await?;
             let what = format!("{mode} with {copies} in a group");
-            // The cluster is Ready all the time, so this waits until it has exactly the requested pods.
+            // The cluster is Ready all the time, so this waits until it has exactly the requested
+            // pods.
             wait_until(&what, async || {
                 let now = space.get::<RocketCluster>("demo").await?;
                 condition(&now, "Ready", "True")?;
@@ -399,8 +404,8 @@ async fn scale_operator(space: &TestNamespace, replicas: i32) -> Result<()> {
     .await
 }
 
-/// The pod that the name servers list as master. The name servers are asked directly, because without an operator the
-/// status is not updated.
+/// The pod that the name servers list as master. The name servers are asked directly, because
+/// without an operator the status is not updated.
 async fn registered_leader(space: &TestNamespace) -> Result<String> {
     let name_servers = space.pods("demo", "namesrv").await?;
     let client = RemotingClient::new(ClientConfig::default());
@@ -448,7 +453,8 @@ async fn all_ready(space: &TestNamespace, count: usize) -> Result<()> {
     .await
 }
 
-/// The leader's machine loses its power while no operator runs. The group elects another leader by itself.
+/// The leader's machine loses its power while no operator runs. The group elects another leader by
+/// itself.
 pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
     space: TestNamespace,
 ) -> Result<()> {
@@ -518,8 +524,8 @@ async fn lose_machine(
     Ok(())
 }
 
-/// Checks the longest gap in sends. On a slow machine the limit is the time that the client needed to start, if that is
-/// longer.
+/// Checks the longest gap in sends. On a slow machine the limit is the time that the client needed
+/// to start, if that is longer.
 pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
     ensure!(
         report.longest_gap_ms < limit.max(report.start_ms),
@@ -566,8 +572,9 @@ async fn wait_for_full_group(space: &TestNamespace, members: usize) -> Result<Ro
     .await
 }
 
-/// While messages are sent, a group grows from three members to five and shrinks again, keeps its majority when nodes
-/// are drained, replaces a lost volume, and survives the loss of its leader's pod.
+/// While messages are sent, a group grows from three members to five and shrinks again, keeps its
+/// majority when nodes are drained, replaces a lost volume, and survives the loss of its leader's
+/// pod.
 pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -> Result<()> {
     space.apply(&cluster("demo", "dledger", json!({}))).await?;
     let clients = space.clients(None).await?;
@@ -685,8 +692,8 @@ async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
         .map(drop)
 }
 
-/// One member is evicted and cannot come back. Then the PodDisruptionBudget refuses the next eviction, and the operator
-/// reports the numbers.
+/// One member is evicted and cannot come back. Then the PodDisruptionBudget refuses the next
+/// eviction, and the operator reports the numbers.
 async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
     let group = space.get::<RocketCluster>("demo").await?;
     let mut followers = with_role(&group, ReplicaRole::Slave).into_iter();

@@ -24,7 +24,8 @@ async fn takes(space: &TestNamespace, topic: &str, expected: &[&str]) -> Result<
     .await
 }
 
-/// Creates a topic on this broker only, and a consumer group that has read nothing of another topic there.
+/// Creates a topic on this broker only, and a consumer group that has read nothing of another topic
+/// there.
 async fn create(
     space: &TestNamespace,
     pod: &str,
@@ -49,9 +50,9 @@ async fn create(
         .await?)
 }
 
-/// A second group helps at once: it has the topics of the first one before it takes messages. Then it is removed, with a
-/// topic that only it has, and with consumers that do not come back. No message is lost, and no broker that stays is
-/// touched.
+/// A second group helps at once: it has the topics of the first one before it takes messages. Then
+/// it is removed, with a topic that only it has, and with consumers that do not come back. No
+/// message is lost, and no broker that stays is touched.
 pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({"groups": 1})))

@@ -141,8 +141,8 @@ fn merge(into: &mut Value, defaults: &Value) {
     }
 }
 
-/// The API server accepts every manifest of this repository with strict checks: no unknown field, no wrong type, all
-/// CEL rules and admission.
+/// The API server accepts every manifest of this repository with strict checks: no unknown field,
+/// no wrong type, all CEL rules and admission.
 async fn manifests_are_strictly_valid(space: TestNamespace) -> Result<()> {
     for directory in ["crds/", "deploy/", "examples/"] {
         let mut kubectl = space.world.command("kubectl");
@@ -171,8 +171,8 @@ async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
     let deployment = list.items.first().context("no Deployment")?;
     let ready = deployment.status.as_ref().and_then(|s| s.ready_replicas);
     ensure!(ready == Some(1), "{ready:?} replicas are ready");
-    // A user would begin with these commands. (`api-resources` also makes kubectl forget its cache from before the
-    // definition was installed.)
+    // A user would begin with these commands. (`api-resources` also makes kubectl forget its cache
+    // from before the definition was installed.)
     let known = space
         .kubectl(&["api-resources", "--api-group=rocketcluster.io"])
         .await?;
@@ -232,7 +232,8 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     for (manifest, sentence) in &bad {
         space.expect_rejected(manifest, sentence).await?;
     }
-    // Changes that would lose something. The cluster is paused, so that nothing is started for this test.
+    // Changes that would lose something. The cluster is paused, so that nothing is started for this
+    // test.
     for mut good in [
         cluster("good", "multi-master", json!({"groups": 2})),
         cluster("elects", "dledger", json!({})),
@@ -269,8 +270,8 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Uses `examples/single-master.yaml` like a user. It also has empty fields, as templates print them, an autoscaler
-/// that reads the default number of groups, and a quota that prevents all pods.
+/// Uses `examples/single-master.yaml` like a user. It also has empty fields, as templates print
+/// them, an autoscaler that reads the default number of groups, and a quota that prevents all pods.
 async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
@@ -599,7 +600,8 @@ async fn drift_is_put_back(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// A planned restart is no reason for a warning. The operator also writes one when a cluster stops being Ready.
+/// A planned restart is no reason for a warning. The operator also writes one when a cluster stops
+/// being Ready.
 pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     let about = ListParams::default().fields("involvedObject.kind=RocketCluster,type=Warning");
     let warnings = space.api::<Event>().list(&about).await?.items;
@@ -611,8 +613,8 @@ pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Watches the pods of a component until all are replaced and ready. Fails if two are missing at the same time. Returns
-/// the order of the restarts.
+/// Watches the pods of a component until all are replaced and ready. Fails if two are missing at
+/// the same time. Returns the order of the restarts.
 pub(crate) async fn replace_all(
     space: &TestNamespace,
     component: &str,
@@ -968,8 +970,8 @@ pub(crate) async fn wait_for_node(world: &TestEnvironment, name: &str) -> Result
     .await
 }
 
-/// A machine with half of the brokers and name servers loses its power. Applications continue with the others, and no
-/// acknowledged message is lost.
+/// A machine with half of the brokers and name servers loses its power. Applications continue with
+/// the others, and no acknowledged message is lost.
 async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = Api::<Pod>::namespaced(world.client.clone(), OPERATOR_NAMESPACE);

@@ -89,8 +89,8 @@ async fn wait_for_queues(space: &TestNamespace, topic: &str, number: i32) -> Res
     .await
 }
 
-/// A topic, a group and their cluster are applied together. What somebody changes is put back, also on a broker that was
-/// down meanwhile. Topics without an object stay as they are.
+/// A topic, a group and their cluster are applied together. What somebody changes is put back, also
+/// on a broker that was down meanwhile. Topics without an object stay as they are.
 pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Result<()> {
     let orders = |queues: i32| {
         object(
@@ -166,8 +166,8 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
         .await
 }
 
-/// While no operator runs, a topic's object is deleted, and a whole namespace. Nothing holds them. The operator deletes
-/// the topic when it is back.
+/// While no operator runs, a topic's object is deleted, and a whole namespace. Nothing holds them.
+/// The operator deletes the topic when it is back.
 pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace) -> Result<()> {
     let topic = |name: &str, when: &str| {
         object(

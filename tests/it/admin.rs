@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use protocol::RemotingCommand;
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::header::{SendMessageRequestHeaderV2, SendMessageResponseHeader};
 use protocol::message::{MessageId, property, push_property};
-use protocol::{request_code, response_code};
+use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::test_cluster::{TIMEOUT, TestCluster};
 

@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use admin::{publish_queues, send_to};
 use backup::{BackupRepository, BackupSource, restore};
-use broker::Broker;
-use broker::config::FlushDiskType;
+use broker::{Broker, BrokerSettings};
+use config::broker::FlushDiskType;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 
 use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
@@ -96,7 +96,9 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
         .unwrap();
     let mut config = broker_config(&rig.name_server, directory.path());
     config.broker_name = "broker-b".to_owned();
-    let restored = Broker::start(config.validate().unwrap()).await.unwrap();
+    let restored = Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap();
     let address = restored.state.node.listen_address().to_string();
     // The route has the broker when it has become a master.
     assert_eq!(send(&rig, "broker-b", "e").await, 4);

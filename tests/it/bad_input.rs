@@ -1,10 +1,9 @@
-//! A name server and a broker get invalid input. They must close the connection or refuse the request with a text, and
-//! continue to serve others.
+//! A name server and a broker get invalid input. They must close the connection or refuse the
+//! request with a text, and continue to serve others.
 
 use std::net::SocketAddr;
 
-use protocol::RemotingCommand;
-use protocol::{SerializeType, request_code, response_code};
+use protocol::{RemotingCommand, SerializeType, request_code, response_code};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -191,8 +190,8 @@ async fn frames_that_never_end_cost_what_they_sent() {
     let rig = TestCluster::start().await;
     let mut held = Vec::new();
     let before = resident_bytes();
-    // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced memory would need 3
-    // GiB.
+    // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced
+    // memory would need 3 GiB.
     for _ in 0..100 {
         for address in [
             rig.name_server.address(),

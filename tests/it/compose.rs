@@ -1,11 +1,12 @@
-//! Compares the docker-compose example with the product: images, ports, volumes and addresses of the compose file, and
-//! the mounted property files.
+//! Compares the docker-compose example with the product: images, ports, volumes and addresses of
+//! the compose file, and the mounted property files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use broker::config::{BrokerConfig, BrokerRole};
+use broker::BrokerSettings;
+use config::broker::{BrokerConfig, BrokerRole};
 use config::properties::environment_name;
 use namesrv::NamesrvConfig;
 use serde_json::Value;
@@ -105,7 +106,7 @@ fn broker_config(path: &Path) -> BrokerConfig {
     let mut config = BrokerConfig::default();
     let warnings = config.apply_file(path, &fs::read(path).unwrap()).unwrap();
     assert!(warnings.is_empty(), "{}: {warnings:?}", path.display());
-    config.clone().validate().unwrap();
+    BrokerSettings::new(config.clone()).unwrap();
     config
 }
 
@@ -208,8 +209,8 @@ fn its_property_files_make_two_sync_masters_with_a_slave_each() {
             wanted.map(|p| (p, p)).into(),
             "{name}: clients are told these ports, so they are published as they are"
         );
-        // The address for external clients comes from an environment variable that the broker reads. If it is empty, it
-        // counts as not set.
+        // The address for external clients comes from an environment variable that the broker
+        // reads. If it is empty, it counts as not set.
         let variables = service["environment"].as_object().unwrap();
         assert_eq!(
             variables.keys().collect::<Vec<_>>(),

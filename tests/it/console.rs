@@ -5,16 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use admin::AdminClient;
-use admin::{publish_queues, send_to};
-use broker::config::Redacted;
-use protocol::RemotingCommand;
+use admin::{AdminClient, publish_queues, send_to};
+use config::key::Redacted;
 use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
     TopicConfig, UserInfo,
 };
 use protocol::header::RegisterBrokerRequestHeader;
-use protocol::request_code;
+use protocol::{RemotingCommand, request_code};
 use remoting::Credentials;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,12 +1,13 @@
-//! Compares lists in documentation pages with the code. `UPDATE_DOCS=1 cargo test -p tests --test it docs` updates the
-//! pages.
+//! Compares lists in documentation pages with the code.
+//! `UPDATE_DOCS=1 cargo test -p tests --test it docs` updates the pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-/// Checks the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page, or replaces it.
+/// Checks the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page, or replaces
+/// it.
 pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("..")

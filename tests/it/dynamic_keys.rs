@@ -1,10 +1,12 @@
-//! A key that takes effect at once must be read from the current configuration wherever it is used, and not from the
-//! settings of the start. Only the store's settings are computed from both; they are updated after each change.
+//! A key that takes effect at once must be read from the current configuration wherever it is used,
+//! and not from the settings of the start. Only the store's settings are computed from both; they
+//! are updated after each change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use broker::config::{KEYS, KeyMutability};
+use config::broker::KEYS;
+use config::key::KeyMutability;
 
 /// `defaultTopicQueueNums` → `default_topic_queue_nums`.
 fn field(key: &str) -> String {

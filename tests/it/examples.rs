@@ -1,10 +1,11 @@
-//! The servers accept the configuration files that the operator writes. Neither crate depends on the other, so only
-//! this test keeps them consistent.
+//! The servers accept the configuration files that the operator writes. Neither crate depends on
+//! the other, so only this test keeps them consistent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use broker::config::BrokerConfig;
+use broker::BrokerSettings;
+use config::broker::BrokerConfig;
 use operator_core::api::RocketCluster;
 use operator_core::validate::{OperatorDefaults, validate};
 
@@ -54,7 +55,7 @@ fn every_example_renders_files_that_the_servers_read_without_a_warning() {
             assert_eq!(value("advertisedHost"), format!("{pod}.shop.svc"));
             assert_eq!(value("namesrvAddr"), "demo-namesrv-nodes.shop.svc:9876");
             assert_eq!(value("mappedFileSizeCommitLog"), "67108864");
-            config.validate().unwrap();
+            BrokerSettings::new(config).unwrap();
         }
         assert_eq!(seen, brokers, "{name}: {files:?}");
     }

@@ -1,16 +1,15 @@
-//! Sends recorded requests of unmodified clients, tools and brokers to our servers. The responses must have the form of
-//! the recorded ones: code, header fields, and members of the body.
+//! Sends recorded requests of unmodified clients, tools and brokers to our servers. The responses
+//! must have the form of the recorded ones: code, header fields, and members of the body.
 //!
-//! The requests that created the recorded topics, groups and clients are sent first. If a response depends on more
-//! history than that, the test only checks that there is one.
+//! The requests that created the recorded topics, groups and clients are sent first. If a response
+//! depends on more history than that, the test only checks that there is one.
 
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-use protocol::RemotingCommand;
-use protocol::{json, request_code as code, response_code};
+use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::Value;
 
@@ -62,8 +61,9 @@ fn exchanges() -> Vec<RecordedExchange> {
         .collect()
 }
 
-/// The responses to these codes depend on online clients, stored messages or committed offsets, which the recorded
-/// requests do not fully recreate. They are compared only if the code is the recorded one.
+/// The responses to these codes depend on online clients, stored messages or committed offsets,
+/// which the recorded requests do not fully recreate. They are compared only if the code is the
+/// recorded one.
 const DEPENDS_ON_HISTORY: &[i32] = &[
     code::PULL_MESSAGE,
     code::QUERY_MESSAGE,
@@ -159,8 +159,8 @@ fn names(command: &RemotingCommand) -> BTreeSet<String> {
     command.ext_fields.keys().cloned().collect()
 }
 
-/// The order of requests: those that create topics, groups, clients and messages come first, and those that delete them
-/// last.
+/// The order of requests: those that create topics, groups, clients and messages come first, and
+/// those that delete them last.
 fn replay_order(code: i32) -> u8 {
     match code {
         code::UPDATE_AND_CREATE_TOPIC | code::UPDATE_AND_CREATE_TOPIC_LIST => 0,
@@ -184,7 +184,8 @@ fn replay_order(code: i32) -> u8 {
 async fn recorded_requests_get_answers_of_the_recorded_shape() {
     let rig = TestCluster::start().await;
     let client = RemotingClient::new(ClientConfig::default());
-    // The broker may send requests to the recorded consumer over this connection; it does not support them.
+    // The broker may send requests to the recorded consumer over this connection; it does not
+    // support them.
     client.set_handler(|_, request| Some(RemotingCommand::not_supported(request.code)));
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Every crate, and the crates that it may use. `store`, `broker-raft` and `operator-core` use no other one, so that
-/// the first two stay without sockets, and the last without a Kubernetes client.
+/// Every crate, and the crates that it may use. `store`, `broker-raft` and `operator-core` use no
+/// other one, so that the first two stay without sockets, and the last without a Kubernetes client.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("remoting", &[]),
     ("grpc", &[]),

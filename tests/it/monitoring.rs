@@ -1,12 +1,13 @@
-//! The chart's alerts and dashboards ask only for metrics that exist, and docs/monitoring.md has them all.
+//! The chart's alerts and dashboards ask only for metrics that exist, and docs/monitoring.md has
+//! them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use broker::Broker;
-use broker::config::BrokerRole;
+use broker::{Broker, BrokerSettings};
+use config::broker::BrokerRole;
 use serde_json::Value;
 
 use super::docs::assert_section;
@@ -55,14 +56,17 @@ fn free_port() -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-/// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and the sidecar for backups.
+/// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and
+/// the sidecar for backups.
 async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();
     let of = async |change: &dyn Fn(&mut broker::BrokerConfig)| {
         let mut config = broker_config(&rig.name_server, directory.path());
         change(&mut config);
-        let broker = Broker::start(config.validate().unwrap()).await.unwrap();
+        let broker = Broker::start(BrokerSettings::new(config).unwrap())
+            .await
+            .unwrap();
         let metrics = broker.metrics();
         broker.shutdown().await;
         parse_descriptions(&metrics)

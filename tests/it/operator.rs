@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use admin::{AdminClient, send_to};
-use broker::Broker;
-use broker::config::{BrokerConfig, BrokerRole, ConfigSource};
+use broker::{Broker, BrokerSettings};
+use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
 use namesrv::{NameServer, NamesrvConfig};
 use operator::controller::topics;
 use operator::inspect::{
@@ -17,9 +17,8 @@ use operator_core::topics::{
     BrokerGroupMetadata, DesiredMetadata, MetadataChange, MetadataKind, MetadataResource as _, plan,
 };
 use operator_core::validate::{OperatorDefaults, validate};
-use protocol::RemotingCommand;
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
-use protocol::request_code;
+use protocol::{RemotingCommand, request_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::json;
 
@@ -34,7 +33,9 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
         broker_role: BrokerRole::Slave,
         ..broker_config(&rig.name_server, directory.path())
     };
-    let slave = Broker::start(config.validate().unwrap()).await.unwrap();
+    let slave = Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap();
     let target = |pod: &str, id: i64, address: String| BrokerTarget {
         pod: pod.to_owned(),
         registered_address: Some(address.clone()),
@@ -117,7 +118,9 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         broker_name: "broker-b".to_owned(),
         ..broker_config(&rig.name_server, directory.path())
     };
-    let second = Broker::start(config.validate().unwrap()).await.unwrap();
+    let second = Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap();
     let (from, to) = (
         rig.broker_address(),
         second.state.node.listen_address().to_string(),
@@ -151,7 +154,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         unread: Some("broker-b".to_owned()),
     };
     let wire = RemotingAdmin::default();
-    // A master that has just started first reads which messages are delayed and which transactions are open.
+    // A master that has just started first reads which messages are delayed and which transactions
+    // are open.
     let told = tokio::time::timeout(TIMEOUT, async {
         loop {
             let seen = wire.inspect(request.clone()).await;
@@ -228,7 +232,9 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     let inner = r#"{"accessKey":"rocketcluster","secretKey":"of-the-brokers"}"#;
     let key = "innerClientAuthenticationCredentials";
     config.set(ConfigSource::Flag("test"), key, inner).unwrap();
-    let strict = Broker::start(config.validate().unwrap()).await.unwrap();
+    let strict = Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap();
     // Before it is registered, it does not know whether it is the master.
     rig.wait_until_registered("broker-b").await;
     let address = strict.state.node.listen_address().to_string();
@@ -354,7 +360,7 @@ async fn servers_know_each_other_by_the_operators_certificates() {
             broker_role: role,
             ..broker_config(&name_server, &directory.path().join(id.to_string()))
         };
-        let mut settings = config.validate().unwrap();
+        let mut settings = BrokerSettings::new(config).unwrap();
         settings.tls_options = options.clone();
         Broker::start(settings).await.unwrap()
     };

@@ -1,4 +1,5 @@
-//! A master and its slave with a faulty network between them. At the end both must have all acknowledged messages.
+//! A master and its slave with a faulty network between them. At the end both must have all
+//! acknowledged messages.
 //!
 //! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` repeats a run.
 
@@ -9,12 +10,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
-use broker::config::BrokerRole;
-use broker::role::MasterAddress;
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
+use broker_core::node::role::MasterAddress;
+use config::broker::BrokerRole;
 use fault_proxy::{Direction, FaultProxy, NetworkFaults};
-use protocol::RemotingCommand;
-use protocol::{request_code, response_code};
+use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use store::{Clock, SystemClock};
 
@@ -83,7 +83,7 @@ impl MasterSlavePair {
         };
         let start = async |config: BrokerConfig| {
             let clock: Arc<dyn Clock> = Arc::clone(&clock) as _;
-            let settings = config.validate().unwrap();
+            let settings = BrokerSettings::new(config).unwrap();
             Broker::start_with_clock(settings, clock).await.unwrap()
         };
         let master = start(config(role, 0)).await;
@@ -393,8 +393,8 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
 async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster).await;
     let load = LoadGenerator::start(&pair);
-    // The connection is cut within the header, at its end, within the first message, within a later one, and within a
-    // later chunk.
+    // The connection is cut within the header, at its end, within the first message, within a later
+    // one, and within a later chunk.
     for tear_after in [1, 8, 12, 13, 40, 777, 33_333] {
         let before = pair.stream.connections();
         pair.stream.set(

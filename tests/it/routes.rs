@@ -1,8 +1,8 @@
-//! When the creation of a topic is acknowledged, the topic has a route, so that new clients can use it at once.
+//! When the creation of a topic is acknowledged, the topic has a route, so that new clients can use
+//! it at once.
 
-use protocol::RemotingCommand;
 use protocol::header::SendMessageRequestHeaderV2;
-use protocol::{request_code, response_code};
+use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::test_cluster::TestCluster;
 

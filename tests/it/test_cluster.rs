@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::AdminClient;
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::RemotingCommand;
 use remoting::{ClientConfig, RemotingClient};
@@ -57,7 +57,9 @@ impl TestCluster {
         .unwrap();
         let mut config = broker_config(&name_server, directory.path());
         change(&mut config);
-        let broker = Broker::start(config.validate().unwrap()).await.unwrap();
+        let broker = Broker::start(BrokerSettings::new(config).unwrap())
+            .await
+            .unwrap();
         let client = RemotingClient::new(ClientConfig::default());
         let admin = AdminClient::new(client.clone(), name_server.address().to_string())
             .with_timeout(TIMEOUT);
@@ -83,8 +85,8 @@ impl TestCluster {
             .unwrap()
     }
 
-    /// Repeats a request until the broker with this name is registered. Each round trip gives the registration time to
-    /// continue.
+    /// Repeats a request until the broker with this name is registered. Each round trip gives the
+    /// registration time to continue.
     pub(crate) async fn wait_until_registered(&self, broker: &str) {
         let registered = async {
             while !self

@@ -1,9 +1,10 @@
-//! Reads random bytes as data about popped messages. The fuzzer in `tests/fuzz/` calls these functions without limit, the tests
-//! below a limited number of times.
+//! Reads random bytes as data about popped messages. The fuzzer in `tests/fuzz/` calls these
+//! functions without limit, the tests below a limited number of times.
 
-use crate::leases::handle::ReceiptHandle;
-use crate::leases::queue::QueueLeases;
-use crate::leases::record::{self, LeaseRecordWriter};
+use crate::pop::handle::ReceiptHandle;
+use crate::pop::queue::QueueLeases;
+use crate::pop::record;
+use crate::pop::record::LeaseRecordWriter;
 
 /// A text that is a receipt handle is written in the same form again.
 pub fn receipt_handle(bytes: &[u8]) {

@@ -1,10 +1,11 @@
-//! The state that the parts of a broker share. It starts nothing and calls no running part. Running parts have a
-//! reference to it and write values into it.
+//! The state that the parts of a broker share. It starts nothing and calls no running part. Running
+//! parts have a reference to it and write values into it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use config::broker::BrokerConfig;
 use parking_lot::{Condvar, Mutex};
 use protocol::response_code;
 use remoting::RemotingClient;
@@ -12,39 +13,39 @@ use store::{MessageStore, Watermarks};
 use tokio::sync::Semaphore;
 
 use crate::ack::{AckLevel, AckTable, SendResponseEncoder};
-use crate::acting_state::ActingMasterState;
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::client::{ClientConnectionTable, ConsumerManager, ProducerManager, TopicRouteCache};
 use crate::cold_reads::ColdReadLimiter;
-use crate::committer::{CommitUnknown, MetadataCommitter, MetadataVersion};
-use crate::config::BrokerConfig;
 use crate::config_file::ConfigFileWriter;
+use crate::delay::schedule::ScheduleMessageService;
+use crate::delay::timers::TimerMessageService;
 use crate::filter::SqlExpressionCache;
-use crate::ha_client::HaClientState;
-use crate::half_messages::HalfMessageTable;
-use crate::leases::PopLeaseTable;
 use crate::longpolling::PullRequestHoldService;
-use crate::metadata_sync::MetadataSyncState;
+use crate::metadata::committer::{CommitUnknown, MetadataCommitter, MetadataVersion};
+use crate::metadata::offset::ConsumerOffsetManager;
+use crate::metadata::request_mode::MessageRequestModeManager;
+use crate::metadata::subscription::SubscriptionGroupManager;
+use crate::metadata::topic::TopicConfigManager;
+use crate::metadata::users::UserManager;
+use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
 use crate::node::{BrokerNode, LifecyclePhase};
-use crate::offset::ConsumerOffsetManager;
-use crate::replicas::SlaveReplicaSet;
-use crate::request_mode::MessageRequestModeManager;
-use crate::role::ReplicaRole;
-use crate::schedule::ScheduleMessageService;
-use crate::subscription::SubscriptionGroupManager;
-use crate::timers::TimerMessageService;
-use crate::topic::TopicConfigManager;
-use crate::users::UserManager;
+use crate::pop::PopLeaseTable;
+use crate::replication::acting_state::ActingMasterState;
+use crate::replication::ha_client::HaClientState;
+use crate::replication::metadata_sync::MetadataSyncState;
+use crate::replication::replicas::SlaveReplicaSet;
+use crate::transaction::HalfMessageTable;
 
-/// Limit of concurrent reads from disk for pulls. It keeps a disk busy and leaves enough for other work.
+/// Limit of concurrent reads from disk for pulls. It keeps a disk busy and leaves enough for other
+/// work.
 const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
 /// Limit of tasks that wait for such a thread; further ones are refused as overload.
 const MAX_BLOCKING_WAITING: usize = 10_000;
-/// Limit of the bytes of administrative requests that are waiting or being served; further ones are refused as
-/// overload.
+/// Limit of the bytes of administrative requests that are waiting or being served; further ones are
+/// refused as overload.
 const MAX_REQUEST_BYTES_IN_FLIGHT: usize = 64 * 1024 * 1024;
 /// If a message of the broker itself is not written within this time, storing it has failed.
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,8 +84,8 @@ pub struct BrokerState {
     pub copies: MetadataSyncState,
     /// On a slave: whether it acts for its master.
     pub acting: ActingMasterState,
-    /// Connections to other masters, for replies to producers that only they know, and for messages that are due while
-    /// the master of this group is gone.
+    /// Connections to other masters, for replies to producers that only they know, and for messages
+    /// that are due while the master of this group is gone.
     pub masters: RemotingClient,
     /// Routes for clients that ask this broker for them.
     pub routes: TopicRouteCache,
@@ -152,7 +153,8 @@ impl Default for RequestPools {
     }
 }
 
-/// Runs tasks that may block. Both the number of running tasks and the number of waiting ones are limited.
+/// Runs tasks that may block. Both the number of running tasks and the number of waiting ones are
+/// limited.
 pub struct BlockingPool {
     runtime: tokio::runtime::Handle,
     permits: Arc<Semaphore>,
@@ -168,7 +170,8 @@ impl BlockingPool {
         }
     }
 
-    /// Runs `work` on a thread that may block, when one is free. Returns false if too many tasks are waiting.
+    /// Runs `work` on a thread that may block, when one is free. Returns false if too many tasks
+    /// are waiting.
     #[must_use]
     pub fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_WAITING {
@@ -253,12 +256,14 @@ impl BrokerState {
         }
     }
 
-    /// Whether changes of topics and groups since then are durable, and the name servers know every topic.
+    /// Whether changes of topics and groups since then are durable, and the name servers know every
+    /// topic.
     pub fn is_metadata_published(&self, since: MetadataVersion) -> bool {
         self.node.registrar.is_up_to_date() && self.metadata.agreement.is_committed(since)
     }
 
-    /// Waits for the same. If a file cannot be written or a name server does not answer, the wait is short.
+    /// Waits for the same. If a file cannot be written or a name server does not answer, the wait
+    /// is short.
     pub async fn wait_for_metadata(&self, since: MetadataVersion) -> Result<(), CommitUnknown> {
         let agreed = self.metadata.agreement.wait_committed(since).await;
         self.node.registrar.wait_up_to_date().await;
@@ -303,8 +308,8 @@ impl BrokerState {
         }
     }
 
-    /// Whether the message at this offset is so close to the end of the log that it counts as being in memory; `None` if
-    /// there is no message. May read from disk.
+    /// Whether the message at this offset is so close to the end of the log that it counts as being
+    /// in memory; `None` if there is no message. May read from disk.
     pub fn is_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<bool> {
         let units = self.store.query_consume_queue(topic, queue_id, offset, 1);
         let position = u64::try_from(units.first()?.0).ok()?;
@@ -312,7 +317,8 @@ impl BrokerState {
         Some(behind <= self.node.in_memory_bytes())
     }
 
-    /// Whether the broker accepts sends, or the code and the remark for the response. The store may still refuse them.
+    /// Whether the broker accepts sends, or the code and the remark for the response. The store may
+    /// still refuse them.
     pub fn accepts_sends(&self) -> Result<(), (i32, String)> {
         if self.node.phase() != LifecyclePhase::Running {
             let host = self.node.settings.advertised;
@@ -327,15 +333,16 @@ impl BrokerState {
         Err(self.not_master())
     }
 
-    /// How many messages of each topic wait for a time of their own, as in the response to 61 and in `config/timermetrics`.
+    /// How many messages of each topic wait for a time of their own, as in the response to 61 and
+    /// in `config/timermetrics`.
     pub fn timer_metrics(&self) -> Option<String> {
         let table = self.metadata.topics.table();
         self.timers
             .encode_metrics(table.iter().map(|topic| topic.name()))
     }
 
-    /// The response to a request that only a master serves. A configured slave answers like upstream's; in a dledger
-    /// group the response says that this member is not the leader.
+    /// The response to a request that only a master serves. A configured slave answers like
+    /// upstream's; in a dledger group the response says that this member is not the leader.
     pub fn not_master(&self) -> (i32, String) {
         let role = self.node.role.current();
         match role.role {
@@ -366,8 +373,8 @@ impl BrokerState {
         )
     }
 
-    /// Called when a dledger group's log may lose messages that are not committed. Answers all waiting sends with
-    /// "outcome unknown".
+    /// Called when a dledger group's log may lose messages that are not committed. Answers all
+    /// waiting sends with "outcome unknown".
     pub fn mark_pending_unknown(&self) {
         self.acks.begin_epoch();
         self.schedule.roll_back();
@@ -377,15 +384,17 @@ impl BrokerState {
         self.written.wake();
     }
 
-    /// Topics whose queues are here but whose settings are not, because `topics.json` was lost or came from elsewhere.
+    /// Topics whose queues are here but whose settings are not, because `topics.json` was lost or
+    /// came from elsewhere.
     pub fn topics_without_settings(&self) -> Vec<String> {
         let table = self.metadata.topics.table();
         self.store
             .topics_except(|topic| table.get(topic).is_some() || store::is_light_queue(topic))
     }
 
-    /// Corrects offsets that are beyond the end of their queues; otherwise consumers and delay levels would skip the
-    /// next messages. Call this before the broker accepts messages as a master.
+    /// Corrects offsets that are beyond the end of their queues; otherwise consumers and delay
+    /// levels would skip the next messages. Call this before the broker accepts messages as a
+    /// master.
     pub fn correct_offsets(&self) {
         self.store.record_promotion();
         self.schedule.correct_offsets();
@@ -395,8 +404,8 @@ impl BrokerState {
             .correct(|topic, queue_id| self.store.cached_end_offset(topic, queue_id));
     }
 
-    /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the store has failed, or
-    /// if the outcome has become unknown since `era`.
+    /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the
+    /// store has failed, or if the outcome has become unknown since `era`.
     pub fn wait_written(&self, end: u64, era: u64) -> bool {
         if self.store.confirm_offset() >= end {
             return era == self.acks.epoch();
@@ -424,8 +433,8 @@ impl BrokerState {
         reached && era == self.acks.epoch()
     }
 
-    /// Called when a watermark has moved. Sends the responses that were waiting for it, on this thread or, with
-    /// `elsewhere`, on another one.
+    /// Called when a watermark has moved. Sends the responses that were waiting for it, on this
+    /// thread or, with `elsewhere`, on another one.
     pub fn watermark_moved(self: &Arc<Self>, marks: &Watermarks, elsewhere: bool) {
         if elsewhere {
             let state = Arc::clone(self);

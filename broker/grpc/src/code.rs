@@ -1,4 +1,5 @@
-//! Codes of [`Status`](crate::message::Status). Errors are in the response, and the gRPC status is OK.
+//! Codes of [`Status`](crate::message::Status). Errors are in the response, and the gRPC status is
+//! OK.
 
 macro_rules! codes {
     ($($(#[$meta:meta])* $name:ident = $code:literal,)*) => { $($(#[$meta])* pub const $name: i32 = $code;)* };

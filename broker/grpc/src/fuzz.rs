@@ -1,5 +1,5 @@
-//! Reads random bytes as requests. The fuzzer in `tests/fuzz/` calls this function without limit, the test below a limited
-//! number of times.
+//! Reads random bytes as requests. The fuzzer in `tests/fuzz/` calls this function without limit,
+//! the test below a limited number of times.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -50,7 +50,8 @@ fn message<M: Message + Default>(bytes: &[u8]) {
 mod tests {
     use proptest::prelude::*;
 
-    /// Fields as a client writes them: a number with its type, and a value that is short, or a message with such fields.
+    /// Fields as a client writes them: a number with its type, and a value that is short, or a
+    /// message with such fields.
     fn fields() -> impl Strategy<Value = Vec<u8>> {
         let number = (1..16u8, 0..128u8).prop_map(|(field, value)| vec![field << 3, value]);
         let text = (1..16u8, "[a-z0-9=/ ,]{0,12}");

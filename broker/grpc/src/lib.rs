@@ -1,8 +1,8 @@
-//! The gRPC interface of RocketMQ 5 (`apache.rocketmq.v2.MessagingService`): its messages ([`message`]), its codes
-//! ([`code`]), and a server for an implementation of [`MessagingService`].
+//! The gRPC interface of RocketMQ 5 (`apache.rocketmq.v2.MessagingService`): its messages
+//! ([`message`]), its codes ([`code`]), and a server for an implementation of [`MessagingService`].
 //!
-//! This crate knows no topics and no messages in a log, as `remoting` does not either. The broker implements the service
-//! with the rules that it also uses for remoting clients.
+//! This crate knows no topics and no messages in a log, as `remoting` does not either. The broker
+//! implements the service with the rules that it also uses for remoting clients.
 
 pub mod code;
 #[cfg(any(test, fuzzing))]
@@ -14,5 +14,5 @@ mod service;
 mod wire;
 
 pub use server::{GrpcServerLimits, serve};
-pub use service::{CallContext, MessagingService, RequestSignature, TelemetryCommandStream};
-pub use wire::{GrpcError, RequestStream};
+pub use service::{CallContext, MessagingService, RequestSignature};
+pub use wire::{GrpcError, RequestStream, TelemetryCommandStream};

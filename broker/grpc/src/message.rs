@@ -1,7 +1,9 @@
-//! The messages of the interface. Their fields and numbers are those of the published definition, with the types of 2.1.
-//! Only fields that this server reads or writes are here; others are skipped, as the format allows.
+//! The messages of the interface. Their fields and numbers are those of the published definition,
+//! with the types of 2.1. Only fields that this server reads or writes are here; others are
+//! skipped, as the format allows.
 //!
-//! Fields of which a message has only one (`oneof`) are all optional here, which has the same form on the wire.
+//! Fields of which a message has only one (`oneof`) are all optional here, which has the same form
+//! on the wire.
 
 use std::collections::BTreeMap;
 

@@ -24,12 +24,14 @@ use crate::service::{CallContext, MessagingService};
 use crate::wire::{self, GrpcError, RequestStream, ResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
-/// Pause after a failed accept. If there are no free file descriptors, trying again at once would not help.
+/// Pause after a failed accept. If there are no free file descriptors, trying again at once would
+/// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Bytes that a client may send before they are read: for one request, and for all of a connection.
 const REQUEST_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
-/// An idle connection is asked for a sign of life after this time, and must answer within the second.
+/// An idle connection is asked for a sign of life after this time, and must answer within the
+/// second.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -46,7 +48,8 @@ pub struct GrpcServerLimits {
     pub linger: Duration,
 }
 
-/// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse it.
+/// Serves connections until `stop` is cancelled. `accept` may encrypt a new connection, or refuse
+/// it.
 pub async fn serve<S, A, F, IO>(
     listener: TcpListener,
     accept: A,
@@ -98,15 +101,16 @@ pub async fn serve<S, A, F, IO>(
     let _ = tokio::time::timeout(limits.linger, all).await;
 }
 
-/// The end of all connections. Reading the flag is cheaper than asking the token, which a connection does only once before.
+/// The end of all connections. Reading the flag is cheaper than asking the token, which a
+/// connection does only once before.
 #[derive(Clone, Default)]
 struct ShutdownSignal {
     has_come: Arc<AtomicBool>,
     token: CancellationToken,
 }
 
-/// Calls of one connection that have just begun. They run in the connection's own task: most of them wait only a moment, and a task
-/// for each would cost more than the call.
+/// Calls of one connection that have just begun. They run in the connection's own task: most of
+/// them wait only a moment, and a task for each would cost more than the call.
 #[derive(Clone, Default)]
 struct InlineCallExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 

@@ -1,18 +1,17 @@
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
 use hyper::HeaderMap;
 
 use crate::message::*;
-use crate::wire::{GrpcError, RequestStream};
+use crate::wire::{GrpcError, RequestStream, TelemetryCommandStream};
 
 /// Who sends a request.
 #[derive(Clone, Debug)]
 pub struct CallContext {
-    /// Identifies the client. It is the same in all its requests, on any connection; empty if the client has sent none.
+    /// Identifies the client. It is the same in all its requests, on any connection; empty if the
+    /// client has sent none.
     pub client_id: String,
     /// The name of its language.
     pub language: String,
@@ -46,7 +45,8 @@ impl CallContext {
     }
 }
 
-/// The signature of a request: HMAC-SHA1 with the secret of the account over the text of the header `x-mq-date-time`.
+/// The signature of a request: HMAC-SHA1 with the secret of the account over the text of the header
+/// `x-mq-date-time`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestSignature {
     /// The name of the account; empty if the request is not signed.
@@ -58,7 +58,8 @@ pub struct RequestSignature {
 }
 
 impl RequestSignature {
-    /// Parses `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region, SignedHeaders=x-mq-date-time, Signature=0A`.
+    /// Parses `authorization`, for example `MQv2-HMAC-SHA1 Credential=key/region,
+    /// SignedHeaders=x-mq-date-time, Signature=0A`.
     fn new(authorization: &str, text: String) -> Self {
         let fields = authorization
             .split_once(' ')
@@ -107,10 +108,6 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// Commands for a client.
-pub type TelemetryCommandStream =
-    Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
-
 /// What a broker does for clients. Errors are part of the responses.
 #[rustfmt::skip]
 pub trait MessagingService: Send + Sync + 'static {
@@ -125,8 +122,8 @@ pub trait MessagingService: Send + Sync + 'static {
     fn forward_to_dead_letter_queue(&self, from: CallContext, request: ForwardMessageToDeadLetterQueueRequest) -> impl Future<Output = ForwardMessageToDeadLetterQueueResponse> + Send;
     fn end_transaction(&self, from: CallContext, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
     fn recall_message(&self, from: CallContext, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
-    /// The stream over which a client reports its settings, and gets commands. The client waits for the response to its first
-    /// settings before it does anything else.
+    /// The stream over which a client reports its settings, and gets commands. The client waits for
+    /// the response to its first settings before it does anything else.
     fn telemetry(self: Arc<Self>, from: CallContext, reports: RequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }
 

@@ -1,5 +1,6 @@
-//! Messages in the bodies of HTTP/2 requests and answers, as "gRPC over HTTP2" defines them. In front of each message are a byte
-//! that says whether it is compressed, and its length. The outcome of a call is in the trailers of its response.
+//! Messages in the bodies of HTTP/2 requests and answers, as "gRPC over HTTP2" defines them. In
+//! front of each message are a byte that says whether it is compressed, and its length. The outcome
+//! of a call is in the trailers of its response.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -7,13 +8,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use prost::Message;
 
-use crate::service::TelemetryCommandStream;
+use crate::message::TelemetryCommand;
+
+/// Commands for a client.
+pub type TelemetryCommandStream =
+    Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
 /// Length of the part in front of a message.
 const PREFIX: usize = 5;

@@ -1,14 +1,16 @@
-//! What an entry is, where entries are stored, and the hard state that is synced before a message leaves.
+//! What an entry is, where entries are stored, and the hard state that is synced before a message
+//! leaves.
 
 use std::collections::BTreeMap;
 use std::io;
 
-/// The most members that a group may have, learners included. It bounds every table and every message.
+/// The most members that a group may have, learners included. It bounds every table and every
+/// message.
 pub const MAX_MEMBERS: usize = 16;
 /// The longest address of a member, in bytes.
 pub const MAX_ADDRESS: usize = 256;
-/// The most configurations that the hard state holds. Each membership change adds one, and compaction drops those from
-/// before the log's beginning.
+/// The most configurations that the hard state holds. Each membership change adds one, and
+/// compaction drops those from before the log's beginning.
 pub const MAX_CONFS: usize = 4096;
 
 /// The content of a frame.
@@ -43,7 +45,8 @@ impl RaftEntryKind {
 pub struct EntryDescriptor {
     /// The Raft index. The first entry has index 1, and there are no gaps.
     pub index: u64,
-    /// The term of the leader that wrote the entry. It is never lower than the term of the entry before.
+    /// The term of the leader that wrote the entry. It is never lower than the term of the entry
+    /// before.
     pub term: u64,
     /// Where the frame (its header) begins in the CommitLog.
     pub position: u64,
@@ -60,8 +63,8 @@ impl EntryDescriptor {
     }
 }
 
-/// The point before a log's first entry. Entries up to here were compacted away, or the log never had any (all fields
-/// are zero).
+/// The point before a log's first entry. Entries up to here were compacted away, or the log never
+/// had any (all fields are zero).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogBase {
     /// The last index that is no longer in the log.
@@ -72,22 +75,23 @@ pub struct RaftLogBase {
     pub position: u64,
 }
 
-/// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the send path can append
-/// messages while the [`gate`](super::gate::Gate) is open.
+/// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
+/// send path can append messages while the [`gate`](super::gate::Gate) is open.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///
 /// After an error, the member stops and reports it.
 pub trait EntryLog {
-    /// The point before the first entry. It moves forward when old segments are deleted. A segment may only be deleted
-    /// when an entry behind it is applied ([`compactable`](super::member::Member::compactable)).
+    /// The point before the first entry. It moves forward when old segments are deleted. A segment
+    /// may only be deleted when an entry behind it is applied
+    /// ([`compactable`](super::member::Member::compactable)).
     fn base(&self) -> RaftLogBase;
 
     /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
     fn last_index(&self) -> u64;
 
-    /// Term of an entry in `base().index ..= last_index()`. The library asks often, so implementations answer from
-    /// memory; terms come in long runs.
+    /// Term of an entry in `base().index ..= last_index()`. The library asks often, so
+    /// implementations answer from memory; terms come in long runs.
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log.
@@ -99,21 +103,23 @@ pub trait EntryLog {
     /// The payload of the entry's frame, behind its header ([`RaftEntryKind::Change`]).
     fn payload(&self, entry: &EntryDescriptor) -> io::Result<Vec<u8>>;
 
-    /// Whether `frame`, which came from the network, is the frame that `entry` describes: length, index, term,
-    /// position, kind and checksums match. The member checks this before it accepts the entry.
+    /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,
+    /// index, term, position, kind and checksums match. The member checks this before it accepts
+    /// the entry.
     fn verify(&self, entry: &EntryDescriptor, frame: &[u8]) -> bool;
 
-    /// Whether the log has room for this many bytes of frames now. The member asks before it looks at the message that
-    /// brings them. While the disk is full or too far behind, the message is dropped, and the leader sends the entries
-    /// again. The call may block for a moment.
+    /// Whether the log has room for this many bytes of frames now. The member asks before it looks
+    /// at the message that brings them. While the disk is full or too far behind, the message is
+    /// dropped, and the leader sends the entries again. The call may block for a moment.
     fn has_room(&mut self, bytes: u64) -> bool;
 
-    /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.position` is the beginning of
-    /// the next segment, the rest of the current one is filled with a blank record, as upstream does.
-    /// [`EntryLog::has_room`] was true before.
+    /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.position` is
+    /// the beginning of the next segment, the rest of the current one is filled with a blank
+    /// record, as upstream does. [`EntryLog::has_room`] was true before.
     fn append(&mut self, entry: &EntryDescriptor, frame: &[u8]) -> io::Result<()>;
 
-    /// Appends an entry of Raft's own at the end of the log, on the leader, while the gate is closed.
+    /// Appends an entry of Raft's own at the end of the log, on the leader, while the gate is
+    /// closed.
     fn append_own(
         &mut self,
         index: u64,
@@ -125,15 +131,16 @@ pub trait EntryLog {
     /// Makes a frame that the send path appended to the CommitLog the next entry of the log.
     fn adopt(&mut self, entry: &EntryDescriptor) -> io::Result<()>;
 
-    /// Drops the entry at `index` and all entries behind it. **The cut is durable when the call returns**: after a
-    /// power cut, old entries must not mix with new ones and pass for a log.
+    /// Drops the entry at `index` and all entries behind it. **The cut is durable when the call
+    /// returns**: after a power cut, old entries must not mix with new ones and pass for a log.
     fn truncate_from(&mut self, index: u64) -> io::Result<()>;
 
-    /// Drops all entries and lets the log begin behind `base`. The reset is durable when the call returns.
+    /// Drops all entries and lets the log begin behind `base`. The reset is durable when the call
+    /// returns.
     fn reset(&mut self, base: RaftLogBase) -> io::Result<()>;
 
-    /// The last index that survives what `flushDiskType` promises to survive: flushed under SYNC_FLUSH, written under
-    /// ASYNC_FLUSH. It is never beyond what was appended or adopted.
+    /// The last index that survives what `flushDiskType` promises to survive: flushed under
+    /// SYNC_FLUSH, written under ASYNC_FLUSH. It is never beyond what was appended or adopted.
     fn persisted(&self) -> u64;
 }
 
@@ -145,20 +152,21 @@ pub trait HardStateStore {
 
 /// Whether a member may vote and acknowledge.
 ///
-/// A member that may have lost acknowledged entries neither votes nor counts toward a commit until one of two things
-/// has happened. Either it has caught up to a commit index that was read after its restart, or it follows a leader for
-/// whom **all** voters voted, because then no member has more entries than that leader. The standing is part of the
-/// [`HardState`], so a second restart does not forget it.
+/// A member that may have lost acknowledged entries neither votes nor counts toward a commit until
+/// one of two things has happened. Either it has caught up to a commit index that was read after
+/// its restart, or it follows a leader for whom **all** voters voted, because then no member has
+/// more entries than that leader. The standing is part of the [`HardState`], so a second restart
+/// does not forget it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RecoveryState {
     /// The member has every entry that it ever acknowledged.
     Recovered = 0,
-    /// The member has its term and its vote, but it may lack the tail of its log: the machine went down under
-    /// ASYNC_FLUSH.
+    /// The member has its term and its vote, but it may lack the tail of its log: the machine went
+    /// down under ASYNC_FLUSH.
     LostTail = 1,
-    /// The member began with an empty volume and has forgotten its votes and acknowledgements. It does not confirm
-    /// reads either.
+    /// The member began with an empty volume and has forgotten its votes and acknowledgements. It
+    /// does not confirm reads either.
     Empty = 2,
 }
 
@@ -305,7 +313,8 @@ impl Membership {
     }
 }
 
-/// The state that a member must not forget, besides its log. It is saved before any message that depends on it is sent.
+/// The state that a member must not forget, besides its log. It is saved before any message that
+/// depends on it is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term that the member knows.
@@ -316,11 +325,11 @@ pub struct HardState {
     pub commit: u64,
     /// Whether the member may vote and acknowledge.
     pub standing: RecoveryState,
-    /// The number of this session. It grows with each start of the member, so that others can tell messages of an
-    /// earlier session from those of this one.
+    /// The number of this session. It grows with each start of the member, so that others can tell
+    /// messages of an earlier session from those of this one.
     pub session: u64,
-    /// Configurations, each with the index from which it is in force, in ascending order. The first one is in force at
-    /// the beginning of the log.
+    /// Configurations, each with the index from which it is in force, in ascending order. The first
+    /// one is in force at the beginning of the log.
     pub confs: Vec<(u64, Membership)>,
 }
 
@@ -339,7 +348,8 @@ impl HardState {
         self.confs.last()
     }
 
-    /// `magic(4) version(1) standing(1) term(8) vote(8) commit(8) session(8) count(4) (from(8) conf)* crc32(4)`.
+    /// `magic(4) version(1) standing(1) term(8) vote(8) commit(8) session(8) count(4) (from(8)
+    /// conf)* crc32(4)`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(&STATE_MAGIC.to_be_bytes());
@@ -357,7 +367,8 @@ impl HardState {
         out
     }
 
-    /// `None` for anything that [`HardState::encode`] does not write: a damaged file is not a state.
+    /// `None` for anything that [`HardState::encode`] does not write: a damaged file is not a
+    /// state.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
         if crc32fast::hash(body).to_be_bytes() != crc {
@@ -397,7 +408,8 @@ impl HardState {
     }
 }
 
-/// Reads big-endian fields from the front of a slice. Each call gives `None` when there are not enough bytes.
+/// Reads big-endian fields from the front of a slice. Each call gives `None` when there are not
+/// enough bytes.
 pub(super) struct BigEndianReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> BigEndianReader<'a> {

@@ -1,4 +1,5 @@
-//! The part of the group that the send path uses: it says whether a frame may be appended now, and gives it an index.
+//! The part of the group that the send path uses: it says whether a frame may be appended now, and
+//! gives it an index.
 
 use parking_lot::Mutex;
 
@@ -9,7 +10,8 @@ use super::entry::{EntryDescriptor, RaftEntryKind};
 pub enum GateClosed {
     /// This member does not lead, or it does not take frames yet.
     NotLeader,
-    /// The gate is closed for a moment, while the membership changes or the leadership is transferred.
+    /// The gate is closed for a moment, while the membership changes or the leadership is
+    /// transferred.
     Paused,
     /// Too many bytes are not committed yet.
     Full,
@@ -22,14 +24,17 @@ pub struct EntryStamp {
     pub term: u64,
     /// The entry's index.
     pub index: u64,
-    /// Whether this is the only frame that is waiting for the group's thread. The caller then wakes that thread.
+    /// Whether this is the only frame that is waiting for the group's thread. The caller then wakes
+    /// that thread.
     pub wake: bool,
 }
 
-/// Gives indices to frames in the order in which they lie in the log, and hands them to the group's thread.
+/// Gives indices to frames in the order in which they lie in the log, and hands them to the group's
+/// thread.
 ///
-/// [`ProposalGate::stamp`] is called under the store's append lock, so frames get indices in the order of their positions. The
-/// group's thread never waits for the append lock while it holds the lock of the gate.
+/// [`ProposalGate::stamp`] is called under the store's append lock, so frames get indices in the
+/// order of their positions. The group's thread never waits for the append lock while it holds the
+/// lock of the gate.
 #[derive(Debug)]
 pub struct ProposalGate {
     state: Mutex<ProposalGateState>,
@@ -46,8 +51,8 @@ struct ProposalGateState {
 }
 
 impl ProposalGate {
-    /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed; the last frame may go
-    /// beyond that.
+    /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
+    /// the last frame may go beyond that.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
             state: Mutex::new(ProposalGateState {
@@ -61,8 +66,9 @@ impl ProposalGate {
         }
     }
 
-    /// Assigns the next index to a frame of `len` bytes that will start at `position`. The caller holds the append
-    /// lock. After this call it must append the frame there; it must not fail any more.
+    /// Assigns the next index to a frame of `len` bytes that will start at `position`. The caller
+    /// holds the append lock. After this call it must append the frame there; it must not fail any
+    /// more.
     pub fn stamp(
         &self,
         kind: RaftEntryKind,
@@ -72,8 +78,8 @@ impl ProposalGate {
         self.stamp_if(|_, _| true, kind, position, len)
     }
 
-    /// As [`ProposalGate::stamp`], for a log that counts its entries itself: it succeeds only if the frame gets this index in
-    /// this term.
+    /// As [`ProposalGate::stamp`], for a log that counts its entries itself: it succeeds only if
+    /// the frame gets this index in this term.
     pub fn stamp_as(
         &self,
         term: u64,
@@ -115,7 +121,8 @@ impl ProposalGate {
         Ok(EntryStamp { term, index, wake })
     }
 
-    /// Whether a frame would get an index now. A sender is refused early with it, outside the append lock.
+    /// Whether a frame would get an index now. A sender is refused early with it, outside the
+    /// append lock.
     pub fn check(&self) -> Result<(), GateClosed> {
         self.state.lock().closed.map_or(Ok(()), Err)
     }
@@ -142,7 +149,8 @@ impl ProposalGate {
         self.state.lock().closed = Some(why);
     }
 
-    /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its memory for later frames.
+    /// Takes the frames that got an index, in order. `into` must be empty; the gate keeps its
+    /// memory for later frames.
     pub fn take(&self, into: &mut Vec<EntryDescriptor>) {
         debug_assert!(into.is_empty());
         std::mem::swap(&mut self.state.lock().frames, into);

@@ -24,7 +24,6 @@ mod transfer;
 mod votes;
 
 pub use eligibility::{LeaderIneligibility, STALL_TICKS};
-
 use entries::{StagedEntries, watermark};
 use messages::to_raft;
 use transfer::{FIRST_OFFER_TICKS, LeaderTransferState, OFFER_TICKS, PREFER_TICKS};
@@ -34,10 +33,11 @@ use votes::VoteTally;
 pub const TICK_MS: u64 = 20;
 /// Ticks between two heartbeats: 100 ms.
 pub const HEARTBEAT_TICKS: usize = 5;
-/// The shortest election time-out, in ticks: 2 s without a message from the leader. Each election time-out is drawn at
-/// random between this and twice this. It only matters when a leader is silent, because its machine lost its power or
-/// the network, or because it gets no CPU time. In the last case an election would only make things worse. A process
-/// that ends closes its connections, and [`Member::peer_lost`] starts an election at once.
+/// The shortest election time-out, in ticks: 2 s without a message from the leader. Each election
+/// time-out is drawn at random between this and twice this. It only matters when a leader is
+/// silent, because its machine lost its power or the network, or because it gets no CPU time. In
+/// the last case an election would only make things worse. A process that ends closes its
+/// connections, and [`Member::peer_lost`] starts an election at once.
 pub const ELECTION_TICKS: usize = 100;
 /// The same while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
@@ -53,13 +53,14 @@ pub struct RaftSettings {
     pub id: u64,
     /// The group as configured in `dLegerPeers`. It counts only until the log has a configuration.
     pub conf: Membership,
-    /// The preferred leader (`preferredLeaderId`). Another leader transfers the leadership to it. The library's
-    /// priorities are not used: with them a preferred member refuses a candidate with a better log, and if the
-    /// preferred member cannot be elected, no member is.
+    /// The preferred leader (`preferredLeaderId`). Another leader transfers the leadership to it.
+    /// The library's priorities are not used: with them a preferred member refuses a candidate with
+    /// a better log, and if the preferred member cannot be elected, no member is.
     pub preferred: Option<u64>,
     /// Whether the log may have lost acknowledged entries (`Saved::may_have_lost` of the broker).
     pub unclean: bool,
-    /// The index up to which the tables of topics and groups are applied. Later changes are reported again.
+    /// The index up to which the tables of topics and groups are applied. Later changes are
+    /// reported again.
     pub tables: u64,
     /// Wall clock at the start, from which the session gets its number.
     pub now_ms: u64,
@@ -74,12 +75,13 @@ pub enum RaftRole {
     Seeking,
     /// The member follows a leader and copies its log.
     Following,
-    /// The member was elected and does not take frames yet, because entries of earlier leaders are not committed.
+    /// The member was elected and does not take frames yet, because entries of earlier leaders are
+    /// not committed.
     Elected,
     /// The member leads. Its gate is open, or paused for a moment.
     Leading,
-    /// The member does not belong to the group, as far as its log says: it was removed, or the entry that adds it has
-    /// not arrived.
+    /// The member does not belong to the group, as far as its log says: it was removed, or the
+    /// entry that adds it has not arrived.
     Removed,
 }
 
@@ -106,22 +108,22 @@ pub struct CommitWatermark {
 /// What the caller has to do after a call. Fields that are empty need no action.
 #[derive(Debug, Default)]
 pub struct RaftOutput {
-    /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost, duplicated or
-    /// delayed.
+    /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost,
+    /// duplicated or delayed.
     pub messages: Vec<PeerMessage>,
     /// The new end of the committed part, if it moved.
     pub commit: Option<CommitWatermark>,
-    /// The new role, term or leader. The outcome is unknown to senders that are waiting for a response in an earlier
-    /// term.
+    /// The new role, term or leader. The outcome is unknown to senders that are waiting for a
+    /// response in an earlier term.
     pub role: Option<RaftRoleState>,
-    /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their changes before it shows
-    /// anything behind them. Each index is reported once.
+    /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their
+    /// changes before it shows anything behind them. Each index is reported once.
     pub tables: Vec<u64>,
-    /// The log was reset and begins behind this index. The tables must be rebuilt too, because the entries they came
-    /// from are gone.
+    /// The log was reset and begins behind this index. The tables must be rebuilt too, because the
+    /// entries they came from are gone.
     pub anew: Option<u64>,
-    /// The log was cut at this position. Senders that are waiting for later frames get an error, or learn that the
-    /// outcome is unknown.
+    /// The log was cut at this position. Senders that are waiting for later frames get an error, or
+    /// learn that the outcome is unknown.
     pub cut: Option<u64>,
     /// The new configuration. The caller connects to new members and disconnects removed ones.
     pub conf: Option<Membership>,
@@ -173,10 +175,11 @@ pub struct RaftStatus {
 
 /// The most entries that a member may lack to get the leadership or to become a voter.
 const MAX_LAG_ENTRIES: u64 = 4096;
-/// The hard state is saved again after this many committed entries. A restart reads at most that many again.
+/// The hard state is saved again after this many committed entries. A restart reads at most that
+/// many again.
 const SAVE_ENTRIES: u64 = 65_536;
-/// The most uncommitted data that the library accepts. The data of an entry is a small part of its frame's length, so
-/// the limit of the gate is reached long before.
+/// The most uncommitted data that the library accepts. The data of an entry is a small part of its
+/// frame's length, so the limit of the gate is reached long before.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
 /// The most data of entries in one message and in one round of applying.
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
@@ -229,10 +232,11 @@ pub enum RaftRequestError {
     },
 }
 
-/// One member of the group: the library's state machine, and the rules that the library does not have.
+/// One member of the group: the library's state machine, and the rules that the library does not
+/// have.
 ///
-/// One thread calls the member. After each call [`Member::take_output`] gives what is left to do; the log and the
-/// state file are written by then.
+/// One thread calls the member. After each call [`Member::take_output`] gives what is left to do;
+/// the log and the state file are written by then.
 pub struct RaftMember<L: EntryLog, F> {
     id: u64,
     raw: RawNode<RaftStorage<L>>,
@@ -251,9 +255,11 @@ pub struct RaftMember<L: EntryLog, F> {
     /// Frames taken from the gate, and frames that are proposed but not yet adopted.
     taken: Vec<EntryDescriptor>,
     proposed: VecDeque<EntryDescriptor>,
-    /// The membership change that is being proposed. It is written when the library gives it an index.
+    /// The membership change that is being proposed. It is written when the library gives it an
+    /// index.
     changing: Option<MembershipChange>,
-    /// Term of this member's leadership, and the index of its first entry. `None` while it does not lead.
+    /// Term of this member's leadership, and the index of its first entry. `None` while it does not
+    /// lead.
     leading: Option<(u64, u64)>,
     /// Whether the gate has been opened in this leadership.
     opened: bool,
@@ -266,10 +272,11 @@ pub struct RaftMember<L: EntryLog, F> {
     all_voted: Option<u64>,
     /// The term in which this member granted its vote since its start, and the candidate.
     granted: Option<(u64, u64)>,
-    /// Whether this member knows where its log begins. A member with an empty volume learns it from the leader.
+    /// Whether this member knows where its log begins. A member with an empty volume learns it from
+    /// the leader.
     placed: bool,
-    /// A commit index that the leader read after the start of this member, and the term. For a member with an empty
-    /// volume it is the index of an entry that was written after its start.
+    /// A commit index that the leader read after the start of this member, and the term. For a
+    /// member with an empty volume it is the index of an entry that was written after its start.
     read: Option<(u64, u64)>,
     asked_at: u64,
     /// The tick at which the last message of each other member arrived.
@@ -280,7 +287,8 @@ pub struct RaftMember<L: EntryLog, F> {
     sessions: BTreeMap<u64, u64>,
     /// Sessions of followers whose progress was already reset.
     rejoined: BTreeMap<u64, u64>,
-    /// For each member with an empty volume: its session, and the index of an entry that is newer than its start.
+    /// For each member with an empty volume: its session, and the index of an entry that is newer
+    /// than its start.
     barriers: BTreeMap<u64, (u64, u64)>,
     /// Other members that reported that they may not vote or acknowledge.
     unsure: BTreeSet<u64>,
@@ -301,8 +309,8 @@ pub struct RaftMember<L: EntryLog, F> {
 }
 
 impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Creates a member over its log. `saved` is the content of its state file; without one the member begins as
-    /// [`RecoveryState::Empty`].
+    /// Creates a member over its log. `saved` is the content of its state file; without one the
+    /// member begins as [`RecoveryState::Empty`].
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
@@ -445,8 +453,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw.store().hard
     }
 
-    /// The last index that may be the first entry behind deleted segments. Entries up to here are not cut and written
-    /// elsewhere.
+    /// The last index that may be the first entry behind deleted segments. Entries up to here are
+    /// not cut and written elsewhere.
     pub fn compactable(&self) -> u64 {
         self.raw.raft.raft_log.applied.min(self.log().persisted())
     }
@@ -493,8 +501,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Handles a message and the frames of its entries, which follow each other. A message that no correct member
-    /// sends is dropped, as if it had been lost.
+    /// Handles a message and the frames of its entries, which follow each other. A message that no
+    /// correct member sends is dropped, as if it had been lost.
     pub fn step(&mut self, mut m: PeerMessage, frames: &[u8]) -> Result<(), RaftMemberError> {
         if m.to == self.id && m.from != self.id && m.to_session > self.session() {
             self.bump_session(m.to_session)?;
@@ -646,7 +654,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         z ^ (z >> 31)
     }
 
-    /// Hands a message to the library. For some messages it returns an error that only means that they were dropped.
+    /// Hands a message to the library. For some messages it returns an error that only means that
+    /// they were dropped.
     fn step_raft(&mut self, m: Message) -> Result<(), RaftMemberError> {
         match self.raw.step(m) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
@@ -664,7 +673,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.gate.open(self.raw.raft.term, next);
     }
 
-    /// Carries out everything that the library has ready, in the order that Raft demands: state, log, then messages.
+    /// Carries out everything that the library has ready, in the order that Raft demands: state,
+    /// log, then messages.
     fn advance(&mut self, mut staged: Option<StagedEntries<'_>>) -> Result<(), RaftMemberError> {
         self.advance_persisted();
         while self.raw.has_ready() {
@@ -712,7 +722,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Tells the library which readies are persisted, and sends the acknowledgements that were waiting for it.
+    /// Tells the library which readies are persisted, and sends the acknowledgements that were
+    /// waiting for it.
     fn advance_persisted(&mut self) {
         let persisted = self.log().persisted();
         let mut number = None;
@@ -726,8 +737,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         if let Some(number) = number {
             self.raw.on_persist_ready(number);
         }
-        // Acknowledgements are nearly in index order; one queued behind a higher index waits until that index is on
-        // disk.
+        // Acknowledgements are nearly in index order; one queued behind a higher index waits until
+        // that index is on disk.
         while self.held.front().is_some_and(|m| m.index <= persisted) {
             if let Some(m) = self.held.pop_front() {
                 self.send(m);
@@ -756,15 +767,16 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             self.leading = Some((self.raw.raft.term, self.log().last_index() + 1));
             (self.offer_at, self.unfit_at) = match self.unfit_at {
                 None => (self.ticks + FIRST_OFFER_TICKS, None),
-                // It was elected although it must not lead, mostly because no other member could be.
+                // It was elected although it must not lead, mostly because no other member could
+                // be.
                 Some(_) => (self.ticks, Some(self.ticks)),
             };
             if self.raw.raft.prs().is_singleton() {
                 self.all_voted = Some(self.raw.raft.term);
             }
             if !self.sound() {
-                // A member that may not acknowledge is elected only if all voters voted for it, so no member has more
-                // entries.
+                // A member that may not acknowledge is elected only if all voters voted for it, so
+                // no member has more entries.
                 self.recover()?;
             }
         }

@@ -1,17 +1,18 @@
-//! Messages between members, in an encoding of our own: fixed fields, bounded lists, and none of the library's
-//! decoders.
+//! Messages between members, in an encoding of our own: fixed fields, bounded lists, and none of
+//! the library's decoders.
 //!
-//! The frames of the entries are not part of the encoding. They follow the message one after the other, each as long
-//! as its descriptor says ([`PeerMessage::frames_len`]).
+//! The frames of the entries are not part of the encoding. They follow the message one after the
+//! other, each as long as its descriptor says ([`PeerMessage::frames_len`]).
 
 use super::entry::{BigEndianReader, EntryDescriptor, Membership, RaftEntryKind, RaftLogBase};
 
-/// The most entries of one message. What fits into [`super::member::APPEND_BYTES`] is usually far less.
+/// The most entries of one message. What fits into [`super::member::APPEND_BYTES`] is usually far
+/// less.
 pub const MAX_ENTRIES: usize = 16 * 1024;
 /// The longest context, in bytes. The receiver sends it back unchanged.
 pub const MAX_CONTEXT: usize = 32;
-/// The most bytes of frames in one message. One frame may be larger than [`super::member::APPEND_BYTES`], but not
-/// larger than this.
+/// The most bytes of frames in one message. One frame may be larger than
+/// [`super::member::APPEND_BYTES`], but not larger than this.
 pub const MAX_FRAMES: u64 = 64 * 1024 * 1024;
 /// The longest encoded message, without its frames.
 pub const MAX_ENCODED: usize = 1024 * 1024;
@@ -25,13 +26,15 @@ const ENTRY_BYTES: usize = 21;
 pub enum PeerMessageType {
     /// Entries, with the commit index.
     Append = 1,
-    /// Answer to an append: the index up to which the log agrees and is persisted, or the index to try next.
+    /// Answer to an append: the index up to which the log agrees and is persisted, or the index to
+    /// try next.
     AppendResponse = 2,
     /// A candidate asks for a vote.
     Vote = 3,
     /// The response to such a request.
     VoteResponse = 4,
-    /// The leader's log begins behind the end of the follower's log: the follower begins at the leader's base.
+    /// The leader's log begins behind the end of the follower's log: the follower begins at the
+    /// leader's base.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
@@ -69,7 +72,8 @@ impl PeerMessageType {
     }
 }
 
-/// Where the log of a follower begins again: the base of the leader's log, and the configuration there.
+/// Where the log of a follower begins again: the base of the leader's log, and the configuration
+/// there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftSnapshot {
     /// The point before the leader's first entry.
@@ -89,14 +93,15 @@ pub struct PeerMessage {
     pub to: u64,
     /// The session of the sender ([`super::entry::HardState`]).
     pub session: u64,
-    /// The session of the receiver, as far as the sender knows; 0 if the sender never got a message from it.
+    /// The session of the receiver, as far as the sender knows; 0 if the sender never got a message
+    /// from it.
     pub to_session: u64,
     /// The sender's term. In a pre-vote it is the term that the sender would campaign for.
     pub term: u64,
     /// Term of the entry at `index`.
     pub log_term: u64,
-    /// In an append, the index before `entries`; in its response, the last index that agrees; in a vote, the last index
-    /// of the candidate.
+    /// In an append, the index before `entries`; in its response, the last index that agrees; in a
+    /// vote, the last index of the candidate.
     pub index: u64,
     /// The commit index.
     pub commit: u64,
@@ -153,8 +158,9 @@ impl PeerMessage {
         self.entries.iter().map(|e| u64::from(e.len)).sum()
     }
 
-    /// `version type flags from to session to_session term log_term index commit commit_term reject_hint
-    /// context(1 + n) [base(24) conf] count(4) (term(8) position(8) len(4) kind(1))*`, big-endian.
+    /// `version type flags from to session to_session term log_term index commit commit_term
+    /// reject_hint context(1 + n) [base(24) conf] count(4) (term(8) position(8) len(4) kind(1))*`,
+    /// big-endian.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.reject)
             | u8::from(self.all_voted) << 1
@@ -198,8 +204,8 @@ impl PeerMessage {
         }
     }
 
-    /// `None` for anything that no member sends: unknown versions and types, lists beyond their bounds, entries whose
-    /// terms or positions go back, and surplus bytes.
+    /// `None` for anything that no member sends: unknown versions and types, lists beyond their
+    /// bounds, entries whose terms or positions go back, and surplus bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = BigEndianReader(bytes);
         if r.u8()? != VERSION {

@@ -1,4 +1,5 @@
-//! The log in the form that the library expects: entries with data of their own, which weigh what their frames weigh.
+//! The log in the form that the library expects: entries with data of their own, which weigh what
+//! their frames weigh.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +16,8 @@ const WEIGHT: u32 = 64;
 /// The data of all entries. Nobody reads it; only its length counts toward the library's limits.
 static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 
-/// The length of the data that an entry gets. The library limits entries by the length of their data, and the bytes of
-/// a frame are not part of that data.
+/// The length of the data that an entry gets. The library limits entries by the length of their
+/// data, and the bytes of a frame are not part of that data.
 pub(super) fn weight(len: u32) -> usize {
     ((len / WEIGHT) as usize + 1).min(WEIGHTS.len())
 }
@@ -47,7 +48,8 @@ pub(super) struct RaftStorage<L> {
     pub(super) hard: HardState,
     /// Indices of membership changes that are in the log and not applied.
     pub(super) changes: BTreeSet<u64>,
-    /// Indices of changes of topics and groups that are in the log and were not yet reported as committed.
+    /// Indices of changes of topics and groups that are in the log and were not yet reported as
+    /// committed.
     pub(super) tables: BTreeSet<u64>,
 }
 
@@ -70,8 +72,8 @@ impl<L: EntryLog> RaftStorage<L> {
         }
     }
 
-    /// An entry that the library only inspects: index, term and type, which are known even if the descriptor cannot be
-    /// read.
+    /// An entry that the library only inspects: index, term and type, which are known even if the
+    /// descriptor cannot be read.
     fn outline(&self, index: u64) -> Option<Entry> {
         self.log.entry(index).as_ref().map(to_entry).or_else(|| {
             let kind = if self.changes.contains(&index) {
@@ -103,8 +105,8 @@ impl<L: EntryLog> raft::Storage for RaftStorage<L> {
         Ok(state)
     }
 
-    /// Gives entries with about [`APPEND_BYTES`] of frames, at least one entry: the library puts what it gets here
-    /// into one message.
+    /// Gives entries with about [`APPEND_BYTES`] of frames, at least one entry: the library puts
+    /// what it gets here into one message.
     fn entries(
         &self,
         low: u64,
@@ -156,7 +158,8 @@ impl<L: EntryLog> raft::Storage for RaftStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// Index, term and configuration at the log's beginning. The entries that the log retains follow as entries.
+    /// Index, term and configuration at the log's beginning. The entries that the log retains
+    /// follow as entries.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<raft::eraftpb::Snapshot> {
         let base = self.log.base();
         let Some(conf) = self.hard.conf_at(base.index).filter(|_| base.index > 0) else {

@@ -1,11 +1,13 @@
 //! The acting master (`enableSlaveActingMaster` with `enableRemoteEscape`).
 //!
-//! While the master of a group is gone, its slave with the smallest id does the work that only a master does: delayed
-//! messages, timer messages and half messages of transactions that are due go to other masters of the cluster
-//! ([`sender`]). The slave never writes to its own log, so this log stays a copy of the master's.
+//! While the master of a group is gone, its slave with the smallest id does the work that only a
+//! master does: delayed messages, timer messages and half messages of transactions that are due go
+//! to other masters of the cluster ([`sender`]). The slave never writes to its own log, so this log
+//! stays a copy of the master's.
 //!
-//! Its progress is in the same tables that a slave copies from its master: offsets (43), delay offsets (45) and timers
-//! (60). A returning master first asks the slave to stop (906), then takes these tables, and only then registers.
+//! Its progress is in the same tables that a slave copies from its master: offsets (43), delay
+//! offsets (45) and timers (60). A returning master first asks the slave to stop (906), then takes
+//! these tables, and only then registers.
 
 mod rule;
 mod sender;
@@ -15,18 +17,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::node::role::ReplicaRole;
 use remoting::RemotingClient;
 
 use self::rule::{
     ActingMasterDecision, BrokerGroupMembers, MasterAbsenceTracker, SlaveObservation,
 };
 use self::sender::EscapeSender;
-use crate::BrokerState;
-use crate::delivery::DeliveryTarget;
+use crate::ha::metadata_sync;
 use crate::master_services::MasterServices;
 use crate::messaging::worker::ServiceThread;
-use crate::role::ReplicaRole;
-use crate::slave;
 
 /// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
@@ -135,7 +137,7 @@ impl ActingMaster {
         members.remove(&view.own_id);
         let others: Vec<String> = members.into_values().collect();
         // Another slave may have acted until now.
-        let taken = slave::merge_slave_progress(&self.state, client, &others);
+        let taken = metadata_sync::merge_slave_progress(&self.state, client, &others);
         self.state.pools.blocking.wait(taken);
         if !self.state.acting.begin(view.master_returned) {
             return;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After a returning master has asked this slave to stop, it registers soon. If it does not within this time, it is
-/// gone again.
+/// After a returning master has asked this slave to stop, it registers soon. If it does not within
+/// this time, it is gone again.
 const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 
 /// The registered members of the group: address by broker id.
@@ -44,8 +44,8 @@ pub(super) struct MasterAbsenceTracker {
 }
 
 impl MasterAbsenceTracker {
-    /// Decides what to do. `members` asks the name servers, and returns `None` if none of them answers. It is called only
-    /// if the response matters.
+    /// Decides what to do. `members` asks the name servers, and returns `None` if none of them
+    /// answers. It is called only if the response matters.
     pub(super) fn step(
         &mut self,
         view: &SlaveObservation,
@@ -87,7 +87,8 @@ impl MasterAbsenceTracker {
 mod tests {
     use super::*;
 
-    /// A second, what the slave knows then, the ids that name servers return, and what the slave does.
+    /// A second, what the slave knows then, the ids that name servers return, and what the slave
+    /// does.
     type ScenarioStep<'a> = (u64, fn(&mut SlaveObservation), Option<&'a [i64]>, &'a str);
 
     /// Slave 1 in these moments.

@@ -4,18 +4,18 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
+use broker_core::metadata::topic::perm;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
+use protocol::constants::MASTER_ID;
 use protocol::header::SendMessageRequestHeaderV2;
 use protocol::message::{property, sys_flag};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
 use tokio::runtime::Handle;
-
-use crate::BrokerState;
-use crate::delivery::{EscapeBridge, EscapeMessage};
-use crate::topic::perm;
 
 /// Limit for one attempt to send a message (upstream `EscapeBridge.SEND_TIMEOUT`).
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,8 +25,6 @@ const MAX_CONCURRENT_SENDS: usize = 64;
 const ROUTE_TTL: Duration = Duration::from_secs(10);
 /// Limit of remembered routes.
 const MAX_ROUTES: usize = 10_000;
-/// Id of a group's master.
-const MASTER_ID: i64 = 0;
 
 /// A master that takes messages of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,8 +34,9 @@ struct EscapeDestination {
     queues: i32,
 }
 
-/// The masters of other groups that take messages of the topic. They are in the order of their names and begin with the
-/// first one behind this group, so that several groups without a master choose different ones.
+/// The masters of other groups that take messages of the topic. They are in the order of their
+/// names and begin with the first one behind this group, so that several groups without a master
+/// choose different ones.
 fn destinations(route: &TopicRouteData, own_name: &str) -> Vec<EscapeDestination> {
     let mut found: Vec<EscapeDestination> = route
         .queue_datas
@@ -97,7 +96,8 @@ fn request(
         .with_body(record.body.to_vec())
 }
 
-/// Whether the message is stored. A master also answers so if only its disk or its slaves were slow.
+/// Whether the message is stored. A master also answers so if only its disk or its slaves were
+/// slow.
 fn is_stored(code: i32) -> bool {
     matches!(
         code,
@@ -195,7 +195,8 @@ impl EscapeBridge for EscapeSender {
                         destinations.insert(message.topic, found);
                     }
                 }
-                // The requests are written in this order, and our brokers also store them in this order.
+                // The requests are written in this order, and our brokers also store them in this
+                // order.
                 join_all(messages.iter().map(|message| {
                     let to = &destinations[message.topic];
                     async move {

@@ -1,8 +1,9 @@
-//! The greeting: the first bytes of a connection between two members. It says who connects, what the connection is for,
-//! and the settings that must be equal on both sides.
+//! The greeting: the first bytes of a connection between two members. It says who connects, what
+//! the connection is for, and the settings that must be equal on both sides.
 //!
-//! Format: `RCDL`, a version, the length of the rest (2 bytes), then fields: `number (1) length (1) value`. Unknown
-//! fields are skipped, so later versions can add some. A greeting without one of the fields below is refused.
+//! Format: `RCDL`, a version, the length of the rest (2 bytes), then fields:
+//! `number (1) length (1) value`. Unknown fields are skipped, so later versions can add some. A
+//! greeting without one of the fields below is refused.
 
 use broker_raft::message::PeerMessageType;
 
@@ -29,14 +30,15 @@ pub struct PeerIdentity {
     pub group: String,
     /// `host:port` of its main port.
     pub address: String,
-    /// `mappedFileSizeCommitLog`. It determines where a frame lies in the log, so it must be equal on all members.
+    /// `mappedFileSizeCommitLog`. It determines where a frame lies in the log, so it must be equal
+    /// on all members.
     pub segment_size: u64,
     /// Whether the member acknowledges an entry only when it is on disk.
     pub sync_flush: bool,
 }
 
-/// What a connection is for. Entries can take long to transmit, so small messages have a connection of their own and do
-/// not wait behind them.
+/// What a connection is for. Entries can take long to transmit, so small messages have a connection
+/// of their own and do not wait behind them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerChannelKind {
     /// Messages without frames: heartbeats, votes, answers.
@@ -77,7 +79,8 @@ pub(super) fn encode(identity: &PeerIdentity, lane: PeerChannelKind) -> Vec<u8> 
     out
 }
 
-/// Length of the fields that follow this head. An error says why the connection is not one of a member.
+/// Length of the fields that follow this head. An error says why the connection is not one of a
+/// member.
 pub(super) fn length(head: [u8; HEAD]) -> Result<usize, &'static str> {
     let length = usize::from(u16::from_be_bytes([head[5], head[6]]));
     match head {

@@ -7,13 +7,15 @@ use broker_raft::member::{STALL_TICKS, TICK_MS};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use store::MessageStore;
 
-/// The group's thread hangs if it has not finished a loop for this long. A log that has accepted nothing for this long
-/// counts as full.
+/// The group's thread hangs if it has not finished a loop for this long. A log that has accepted
+/// nothing for this long counts as full.
 const STALL: Duration = Duration::from_millis(STALL_TICKS * TICK_MS);
-/// Time that a background flush may take after it is due. A slow disk may need long for everything that is waiting.
+/// Time that a background flush may take after it is due. A slow disk may need long for everything
+/// that is waiting.
 const FLUSH_STALL: Duration = Duration::from_secs(30);
 
-/// Notes when the group's thread last finished a loop, so that other threads can see whether it hangs.
+/// Notes when the group's thread last finished a loop, so that other threads can see whether it
+/// hangs.
 pub(super) struct DriverWatchdog {
     began: Instant,
     last_ms: AtomicU64,
@@ -49,7 +51,8 @@ impl DriverWatchdog {
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= STALL
     }
 
-    /// Whether the broker lost its role meanwhile. While the guard is held, no other thread can take the role away.
+    /// Whether the broker lost its role meanwhile. While the guard is held, no other thread can
+    /// take the role away.
     pub(super) fn deposed(&self) -> MutexGuard<'_, bool> {
         self.deposed.lock()
     }
@@ -101,7 +104,8 @@ pub(super) struct LogCapacityMonitor {
 }
 
 impl LogCapacityMonitor {
-    /// `flush_due_after` is the longest time until written data is flushed (`flushCommitLogThoroughInterval`).
+    /// `flush_due_after` is the longest time until written data is flushed
+    /// (`flushCommitLogThoroughInterval`).
     pub(super) fn new(flush_due_after: Duration, now: Instant) -> Self {
         Self {
             flush_due_after,
@@ -111,9 +115,9 @@ impl LogCapacityMonitor {
         }
     }
 
-    /// Whether the log accepts appends. It does not while the disk is full. If it is only at a limit of its own,
-    /// because its disk is slower than its senders, it usually accepts appends again in a moment. If its background
-    /// flushes hang, it will soon accept none.
+    /// Whether the log accepts appends. It does not while the disk is full. If it is only at a
+    /// limit of its own, because its disk is slower than its senders, it usually accepts appends
+    /// again in a moment. If its background flushes hang, it will soon accept none.
     pub(super) fn accepts_appends(&mut self, log: LogHealthSample, now: Instant) -> bool {
         self.full_since = if log.has_room {
             None

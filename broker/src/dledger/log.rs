@@ -1,12 +1,11 @@
 //! The CommitLog as the Raft log of the group, and the file of the member's state.
 
 use std::collections::VecDeque;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use broker_raft::entry::{
     EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
@@ -19,8 +18,9 @@ use store::{
 
 /// Limit for the flush at start of what the log contains.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time to wait for a slow disk before entries of the leader are refused. After such a wait the member refuses at once
-/// for the same time, because heartbeats and votes cannot be handled while it waits.
+/// Time to wait for a slow disk before entries of the leader are refused. After such a wait the
+/// member refuses at once for the same time, because heartbeats and votes cannot be handled while
+/// it waits.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -34,8 +34,8 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
 }
 
-/// The store as the log of a group. Frames that the send path appended and that are not yet entries lie behind the last
-/// entry.
+/// The store as the log of a group. Frames that the send path appended and that are not yet entries
+/// lie behind the last entry.
 pub struct RaftCommitLog {
     store: Arc<MessageStore>,
     /// Whether an entry counts as persisted when it is flushed, or already when it is written.
@@ -48,8 +48,8 @@ pub struct RaftCommitLog {
 }
 
 impl RaftCommitLog {
-    /// Wraps a store that was just opened. It first flushes what the log contains, so that all of it counts as
-    /// persisted.
+    /// Wraps a store that was just opened. It first flushes what the log contains, so that all of
+    /// it counts as persisted.
     pub fn new(store: Arc<MessageStore>, flushed: bool) -> io::Result<Self> {
         let end = store.written();
         if flushed && !store.wait_flushed(end, FLUSH_TIMEOUT) {
@@ -219,7 +219,8 @@ impl EntryLog for RaftCommitLog {
                 entry.index, self.last
             )));
         }
-        // The thread that appends this frame has counted it already and may still be copying its bytes.
+        // The thread that appends this frame has counted it already and may still be copying its
+        // bytes.
         self.store.wait_appended(entry.end());
         self.added(entry.index, entry.end());
         Ok(())
@@ -303,10 +304,10 @@ pub struct PersistedRaftState {
 }
 
 impl PersistedRaftState {
-    /// Whether the log, which ended at `end` when it was opened, may lack entries that this member acknowledged. That
-    /// is so if they were only in memory when the machine went down, or if entries known to be committed are missing.
-    /// The store's own files do not show this: they are synced later than a vote, and they do not contain the flush
-    /// mode.
+    /// Whether the log, which ended at `end` when it was opened, may lack entries that this member
+    /// acknowledged. That is so if they were only in memory when the machine went down, or if
+    /// entries known to be committed are missing. The store's own files do not show this: they are
+    /// synced later than a vote, and they do not contain the flush mode.
     pub fn may_have_lost(&self, last_stop: LastShutdown, end: u64) -> bool {
         let memory_lost = match last_stop {
             LastShutdown::Clean => false,
@@ -317,9 +318,9 @@ impl PersistedRaftState {
     }
 }
 
-/// The file `state` in the directory of the log. It has the hard state, which is synced before any message that depends on
-/// it is sent. It also has a position up to which the log was committed, so that a restart need not rebuild the queues
-/// before it.
+/// The file `state` in the directory of the log. It has the hard state, which is synced before any
+/// message that depends on it is sent. It also has a position up to which the log was committed, so
+/// that a restart need not rebuild the queues before it.
 ///
 /// | committed position 8 | boot id 16 | SYNC_FLUSH 1 | hard state |
 pub struct RaftStateFile {
@@ -336,8 +337,8 @@ fn state_path(directory: &Path) -> PathBuf {
 }
 
 impl RaftStateFile {
-    /// `committed`, a position in `store`, is read at each save. `flushed` says whether this member acknowledges only
-    /// entries that are on disk.
+    /// `committed`, a position in `store`, is read at each save. `flushed` says whether this member
+    /// acknowledges only entries that are on disk.
     pub fn new(
         directory: &Path,
         committed: Arc<AtomicU64>,
@@ -386,8 +387,9 @@ fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
 
 impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
-        // The other members may have committed entries that are only in this member's memory. If a power cut takes
-        // them, that must not look like the loss of entries that this member acknowledged.
+        // The other members may have committed entries that are only in this member's memory. If a
+        // power cut takes them, that must not look like the loss of entries that this member
+        // acknowledged.
         let kept = if self.flushed {
             self.store.flushed()
         } else {
@@ -438,8 +440,8 @@ mod tests {
         saved
     }
 
-    /// The other members may have committed more than this member has on disk. Losing that in a power cut does not make
-    /// the member doubtful.
+    /// The other members may have committed more than this member has on disk. Losing that in a
+    /// power cut does not make the member doubtful.
     #[test]
     fn no_more_is_said_to_be_committed_than_this_member_promised_itself() {
         let dir = tempfile::tempdir().unwrap();

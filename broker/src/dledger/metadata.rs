@@ -1,37 +1,38 @@
-//! Topics, consumer groups and users as entries of the group's log, so that every leader knows what an earlier leader
-//! acknowledged.
+//! Topics, consumer groups and users as entries of the group's log, so that every leader knows what
+//! an earlier leader acknowledged.
 //!
-//! A leader shows a change to its clients at once and appends it to the log ([`ReplicatedMetadata`]). So a message of a new
-//! topic lies behind the entry that creates the topic. The client that asked for the change gets its response when the
-//! change is committed and applied. A thread on every member applies committed changes in log order, and clients see no
-//! message behind a change that is not applied. If a leader is replaced before its change is committed, the change is
-//! taken back.
+//! A leader shows a change to its clients at once and appends it to the log
+//! ([`ReplicatedMetadata`]). So a message of a new topic lies behind the entry that creates the
+//! topic. The client that asked for the change gets its response when the change is committed and
+//! applied. A thread on every member applies committed changes in log order, and clients see no
+//! message behind a change that is not applied. If a leader is replaced before its change is
+//! committed, the change is taken back.
 //!
-//! An entry contains complete rows, or says that a row is deleted, so it may be applied twice. Therefore `topics.json`,
-//! `subscriptionGroup.json` and `users.json` may be newer than the index that is saved after them; a restart reads the entries
-//! behind this index again.
+//! An entry contains complete rows, or says that a row is deleted, so it may be applied twice.
+//! Therefore `topics.json`, `subscriptionGroup.json` and `users.json` may be newer than the index
+//! that is saved after them; a restart reads the entries behind this index again.
 //!
-//! Invariant: **applied to empty tables, the log gives the current tables**. So a new member needs nothing but the log.
-//! Each row knows the last entry that contains it ([`Tables`]), and retention keeps that entry. The leader appends a
-//! row again before the old entry holds up retention for long.
+//! Invariant: **applied to empty tables, the log gives the current tables**. So a new member needs
+//! nothing but the log. Each row knows the last entry that contains it ([`Tables`]), and retention
+//! keeps that entry. The leader appends a row again before the old entry holds up retention for
+//! long.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use broker_core::access::users::User;
+use broker_core::metadata::committer::{
+    CommitFuture, CommitUnknown, MetadataChanges, MetadataCommitError, MetadataCommitter,
+    MetadataVersion, SubscriptionGroupRow,
+};
+use broker_core::{BrokerState, config_file};
 use broker_raft::entry::RaftEntryKind;
 use parking_lot::{Condvar, Mutex};
 use protocol::body::TopicConfig;
 use store::{FRAME_HEADER, MessageStore, PutError};
 use tokio::sync::watch;
-
-use crate::access::users::User;
-use crate::committer::{
-    CommitFuture, CommitUnknown, MetadataChanges, MetadataCommitError, MetadataCommitter,
-    MetadataVersion, SubscriptionGroupRow,
-};
-use crate::{BrokerState, config_file};
 
 mod format;
 mod ledger;
@@ -45,15 +46,17 @@ const MAX_ENTRY_BYTES: u64 = 256 * 1024;
 const MIN_ENTRIES_PER_SEGMENT: u64 = 8;
 /// Bytes of rows that are appended again at a time.
 const RENEW_BATCH_BYTES: u64 = 4 * MAX_ENTRY_BYTES;
-/// A row is appended again when the log behind its last entry is longer than one segment and than this many times the
-/// size of all rows.
+/// A row is appended again when the log behind its last entry is longer than one segment and than
+/// this many times the size of all rows.
 const RENEW_BEHIND: u64 = 16;
-/// If a change is not applied within this time, its outcome is reported as unknown. Clients wait 3 s.
+/// If a change is not applied within this time, its outcome is reported as unknown. Clients wait 3
+/// s.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval in which changed tables are saved, and rows are searched that have to be appended again.
+/// Interval in which changed tables are saved, and rows are searched that have to be appended
+/// again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// The index is saved after this time, or after this many entries, even if the tables did not change. It limits how
-/// much a restart has to read.
+/// The index is saved after this time, or after this many entries, even if the tables did not
+/// change. It limits how much a restart has to read.
 const INDEX_INTERVAL: Duration = Duration::from_secs(5);
 const INDEX_ENTRIES: u64 = 65_536;
 /// Limit of the wait for a flush of the log before the tables are saved.
@@ -138,7 +141,8 @@ fn begin_from(
         ..MetadataCheckpoint::default()
     };
     match saved {
-        // The first leader will append rows that are only in the files. Changes that are in the log are read again.
+        // The first leader will append rows that are only in the files. Changes that are in the log
+        // are read again.
         None => from_base,
         Some(saved) if !saved.complete && saved.index >= base => MetadataCheckpoint {
             topics: saved.topics,
@@ -152,7 +156,8 @@ fn begin_from(
                 ..*saved
             }
         }
-        // The log was reset before the tables could be, or the files were replaced. The log contains all rows.
+        // The log was reset before the tables could be, or the files were replaced. The log
+        // contains all rows.
         Some(_) => MetadataCheckpoint {
             complete: true,
             ..from_base
@@ -252,8 +257,9 @@ impl ReplicatedMetadata {
         }
     }
 
-    /// Appends changes, as several entries if they are large, and shows them. If the log refuses the first entry,
-    /// nothing has changed. If it refuses a later one, the earlier entries are shown when they are committed.
+    /// Appends changes, as several entries if they are large, and shows them. If the log refuses
+    /// the first entry, nothing has changed. If it refuses a later one, the earlier entries are
+    /// shown when they are committed.
     fn append(
         &self,
         ledger: &mut MetadataLedger,
@@ -305,8 +311,8 @@ impl ReplicatedMetadata {
         let _ = self.jobs.send(job);
     }
 
-    /// Notes that the log is committed up to this index, and that all changes up to there were given to
-    /// [`ReplicatedMetadata::committed`].
+    /// Notes that the log is committed up to this index, and that all changes up to there were
+    /// given to [`ReplicatedMetadata::committed`].
     pub(super) fn reached(&self, index: u64) {
         if self.done.load(Ordering::Acquire) == self.given.load(Ordering::Acquire) {
             self.reached.fetch_max(index, Ordering::AcqRel);
@@ -323,8 +329,8 @@ impl ReplicatedMetadata {
         self.give(MetadataApplyJob::Anew(index));
     }
 
-    /// Takes back the changes whose entries at this position or behind it were cut off the log; with 0 all changes that
-    /// are not committed, because this member is no longer leader.
+    /// Takes back the changes whose entries at this position or behind it were cut off the log;
+    /// with 0 all changes that are not committed, because this member is no longer leader.
     pub(super) fn truncate(&self, broker: &BrokerState, position: u64) {
         let dropped = {
             let mut ledger = self.ledger.lock();
@@ -343,7 +349,8 @@ impl ReplicatedMetadata {
         }
     }
 
-    /// Notes which files are outdated. The caller holds the lock of the ledger and has not changed it yet.
+    /// Notes which files are outdated. The caller holds the lock of the ledger and has not changed
+    /// it yet.
     fn changed(&self, [topics, groups, users]: [bool; 3]) {
         self.topics_changed.fetch_or(topics, Ordering::SeqCst);
         self.groups_changed.fetch_or(groups, Ordering::SeqCst);
@@ -375,7 +382,8 @@ impl ReplicatedMetadata {
         };
         match read {
             Ok(true) => {}
-            // The log was reset meanwhile and begins behind this entry. The notice of that will arrive soon.
+            // The log was reset meanwhile and begins behind this entry. The notice of that will
+            // arrive soon.
             _ if self.store.compacted_entry().index >= index => return Ok(None),
             Ok(false) => return Err(format!("entry {index} is not in the log")),
             Err(error) => return Err(format!("entry {index} cannot be read: {error}")),
@@ -389,8 +397,8 @@ impl ReplicatedMetadata {
         changes.map(Some).ok_or_else(unknown)
     }
 
-    /// Applies changes that were committed before the last stop and are not in the files, before the broker serves
-    /// requests.
+    /// Applies changes that were committed before the last stop and are not in the files, before
+    /// the broker serves requests.
     pub(super) fn replay(&self, broker: &BrokerState, entries: &[u64]) -> Result<(), String> {
         let mut gone = Vec::new();
         let mut left = Vec::new();
@@ -416,8 +424,8 @@ impl ReplicatedMetadata {
         Ok(())
     }
 
-    /// Starts the thread that applies changes and the thread that saves the tables. `wake` is called when
-    /// [`ReplicatedMetadata::applied`] has moved.
+    /// Starts the thread that applies changes and the thread that saves the tables. `wake` is
+    /// called when [`ReplicatedMetadata::applied`] has moved.
     pub(super) fn start(
         self: &Arc<Self>,
         broker: &Arc<BrokerState>,
@@ -495,8 +503,8 @@ impl ReplicatedMetadata {
         }
     }
 
-    /// Waits until the messages before this position are in their queues; none behind it are. Returns false when the
-    /// member stops.
+    /// Waits until the messages before this position are in their queues; none behind it are.
+    /// Returns false when the member stops.
     fn wait_dispatched(&self, position: u64) -> bool {
         self.looks.store(true, Ordering::SeqCst);
         let mut guard = self.look.lock();
@@ -524,13 +532,15 @@ impl MetadataCommitter for ReplicatedMetadata {
         self.starts_empty
     }
 
-    /// Appends changes. The store must be driven afterwards, by the caller or by the group's thread.
+    /// Appends changes. The store must be driven afterwards, by the caller or by the group's
+    /// thread.
     fn propose(&self, changes: MetadataChanges) -> Result<(), MetadataCommitError> {
         let mut ledger = self.ledger.lock();
         if let Some(why) = ledger.conflict(&changes) {
             return Err(PutError::Busy(why).into());
         }
-        // From now on no sender can append to the deleted topic, so a new topic of this name begins with empty queues.
+        // From now on no sender can append to the deleted topic, so a new topic of this name begins
+        // with empty queues.
         self.refuse(&changes.deleted_topics, true);
         let deleted = changes.deleted_topics.clone();
         let appended = self.append(&mut ledger, changes);
@@ -572,8 +582,8 @@ impl std::fmt::Debug for ReplicatedMetadata {
     }
 }
 
-/// The thread that applies committed changes. It never waits for a sync of the disk, because clients see no message
-/// behind a change before the change is applied.
+/// The thread that applies committed changes. It never waits for a sync of the disk, because
+/// clients see no message behind a change before the change is applied.
 struct MetadataApplier {
     tables: Arc<ReplicatedMetadata>,
     broker: Weak<BrokerState>,
@@ -619,8 +629,8 @@ impl MetadataApplier {
                     return Ok(());
                 }
                 for topic in &changes.deleted_topics {
-                    // After a restart a queue may contain messages behind this entry. Then the topic was created again
-                    // and keeps its queue, as in `replay`.
+                    // After a restart a queue may contain messages behind this entry. Then the
+                    // topic was created again and keeps its queue, as in `replay`.
                     let forgotten = match tables.store.topic_has_records_from(topic, entry.end) {
                         Ok(true) => Ok(()),
                         Ok(false) => broker.purge_topic(topic),
@@ -652,7 +662,8 @@ impl MetadataApplier {
         Ok(())
     }
 
-    /// Makes the broker show these changes, and notes that everything up to the entry `applied` is applied.
+    /// Makes the broker show these changes, and notes that everything up to the entry `applied` is
+    /// applied.
     fn publish(&self, broker: &BrokerState, changes: &mut Vec<MetadataChanges>, applied: u64) {
         let tables = &self.tables;
         if !changes.is_empty() {
@@ -716,7 +727,8 @@ impl MetadataCheckpointer {
         }
     }
 
-    /// Saves the tables if they have changed and their entries are flushed. Saves the index alone every `every`.
+    /// Saves the tables if they have changed and their entries are flushed. Saves the index alone
+    /// every `every`.
     fn save(&mut self, broker: &BrokerState, every: Duration) {
         let tables = Arc::clone(&self.tables);
         let store = &tables.store;
@@ -743,8 +755,8 @@ impl MetadataCheckpointer {
         if !wanted && !far && self.saved_at.elapsed() < every {
             return;
         }
-        // The tables are saved only after their entries are flushed. Otherwise a power cut could take the entries, and
-        // only this member would have the change.
+        // The tables are saved only after their entries are flushed. Otherwise a power cut could
+        // take the entries, and only this member would have the change.
         let end = store.entry_end(saved.index).ok().flatten().unwrap_or(0);
         let written = store.wait_flushed(end, FLUSH_TIMEOUT)
             && store.entry_below(store.flushed()).is_ok_and(|flushed| {
@@ -775,8 +787,8 @@ impl MetadataCheckpointer {
         if users.is_some() {
             config_file::ensure_private_file(&files.users);
         }
-        // After a crash between these writes, each of the files may have its old or its new content, and the index
-        // is the old one.
+        // After a crash between these writes, each of the files may have its old or its new
+        // content, and the index is the old one.
         let mut between = self.saved;
         for (text, before, after) in [
             (&topics, &mut between.topics, &mut saved.topics),
@@ -812,9 +824,9 @@ impl MetadataCheckpointer {
         true
     }
 
-    /// Retention keeps the last log entry of each topic and group. On the leader, this function appends rows whose last
-    /// entry is old again, so that old log files can be deleted. Rows without any entry, which were read from files,
-    /// come first.
+    /// Retention keeps the last log entry of each topic and group. On the leader, this function
+    /// appends rows whose last entry is old again, so that old log files can be deleted. Rows
+    /// without any entry, which were read from files, come first.
     fn renew(&mut self) {
         let tables = &self.tables;
         let store = &tables.store;

@@ -1,5 +1,5 @@
-//! A broker in a dledger group: threads, connections and files around the Raft member of [`broker_raft`], which makes
-//! the decisions.
+//! A broker in a dledger group: threads, connections and files around the Raft member of
+//! [`broker_raft`], which makes the decisions.
 
 mod handshake;
 mod health;

@@ -1,12 +1,13 @@
-//! What the other members reported about themselves in their greetings, and whether it fits this member.
+//! What the other members reported about themselves in their greetings, and whether it fits this
+//! member.
 
 use std::collections::BTreeMap;
 
+use broker_core::node::settings::name_of;
 use broker_raft::entry::MAX_MEMBERS;
 use parking_lot::Mutex;
 
 use super::transport::PeerIdentity;
-use crate::config::name_of;
 
 /// Limit of remembered greetings: any program that reaches the port can connect with any id.
 const MAX_IDENTITIES: usize = 4 * MAX_MEMBERS;

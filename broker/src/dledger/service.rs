@@ -1,18 +1,23 @@
-//! The member of a dledger group inside a broker: the thread that runs [`RaftMember`] and carries out its decisions.
+//! The member of a dledger group inside a broker: the thread that runs [`RaftMember`] and carries
+//! out its decisions.
 //!
-//! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If answers are waiting whose
-//! outcome became unknown, they are sent **before** the commit position moves. Otherwise a client could get a success
-//! for a message whose place in the log was taken by a message of another leader.
+//! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If
+//! answers are waiting whose outcome became unknown, they are sent **before** the commit position
+//! moves. Otherwise a client could get a success for a message whose place in the log was taken by
+//! a message of another leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
+use broker_core::BrokerState;
+use broker_core::node::role;
+use broker_core::node::role::MasterAddress;
+use broker_core::node::settings::{DLedgerConfig, name_of};
 use broker_raft::entry::{EntryLog as _, HardState, Membership, MembershipChange, RecoveryState};
 use broker_raft::gate::ProposalGate;
 use broker_raft::member::{
@@ -28,13 +33,11 @@ use super::log::{PersistedRaftState, RaftCommitLog, RaftFrameStamper, RaftStateF
 use super::metadata::{self, CommittedMetadataEntry, ReplicatedMetadata};
 use super::peers::PeerIdentities;
 use super::transport::{InboundPeerMessage, PeerIdentity, PeerTransport, TransportHandler};
-use crate::BrokerState;
-use crate::config::{DLedgerConfig, name_of};
-use crate::role::{self, MasterAddress};
 
 /// Limit of bytes that are appended and not committed; further sends are answered SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
-/// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many ticks at most.
+/// If the thread could not run for a while (SIGSTOP, a disk that hangs), it makes up for this many
+/// ticks at most.
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// Limit for the response to a request to the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,8 +45,8 @@ const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the check whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Time after the return of a member until the leader registers again. A member that comes back may have registered
-/// itself as master, and a 4.x name server accepts that.
+/// Time after the return of a member until the leader registers again. A member that comes back may
+/// have registered itself as master, and a 4.x name server accepts that.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 
 type ReplySender<T> = mpsc::SyncSender<T>;
@@ -64,7 +67,8 @@ struct DriverInbox {
     came: Condvar,
 }
 
-/// Messages to the group's thread. The transport limits the bytes of each member's messages; other events are rare.
+/// Messages to the group's thread. The transport limits the bytes of each member's messages; other
+/// events are rare.
 #[derive(Default)]
 struct DriverEventQueue {
     queue: VecDeque<DriverEvent>,
@@ -129,7 +133,8 @@ impl TransportHandler for PeerReceiver {
 
     fn on_handshake(&self, caller: &PeerIdentity) -> Result<(), String> {
         self.peers.record_handshake(caller)?;
-        // The greeting may contain the leader's main address, which the group's thread may be waiting for.
+        // The greeting may contain the leader's main address, which the group's thread may be
+        // waiting for.
         self.inbox.wake();
         Ok(())
     }
@@ -197,7 +202,7 @@ impl DLedgerHandle {
     ) -> io::Result<Self> {
         let store = Arc::clone(&broker.store);
         let flushed =
-            broker.node.settings.raw.flush_disk_type == crate::config::FlushDiskType::SyncFlush;
+            broker.node.settings.raw.flush_disk_type == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(DriverInbox::default());
         let gate = Arc::new(ProposalGate::new(MAX_UNCOMMITTED_BYTES));
         let waker = Arc::clone(&inbox);
@@ -339,7 +344,8 @@ impl DLedgerHandle {
         answered.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
 
-    /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is `None`.
+    /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
+    /// `None`.
     pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftRequestError> {
         self.ask(|response| DriverEvent::Transfer(to, response))
             .unwrap_or(Err(RaftRequestError::Busy))
@@ -450,8 +456,9 @@ impl DLedgerHandle {
         }
     }
 
-    /// Prepares a stop: this member does not become leader any more, and if it is the leader, it transfers the
-    /// leadership so that the others need no election. Blocks until that is done or its limit has passed.
+    /// Prepares a stop: this member does not become leader any more, and if it is the leader, it
+    /// transfers the leadership so that the others need no election. Blocks until that is done or
+    /// its limit has passed.
     pub fn retire(&self) {
         self.inbox.push(DriverEvent::Retire);
         let leads = |s: &RaftStatus| matches!(s.role.role, RaftRole::Leading | RaftRole::Elected);
@@ -477,9 +484,9 @@ impl DLedgerHandle {
     }
 }
 
-/// The state of a member whose log was restored. It has no votes, and it may lack entries that other members have restored.
-/// So it is like a member with an empty volume: the new group needs all its members once, and the one with the longest log
-/// wins. `None` if the log is empty.
+/// The state of a member whose log was restored. It has no votes, and it may lack entries that
+/// other members have restored. So it is like a member with an empty volume: the new group needs
+/// all its members once, and the one with the longest log wins. `None` if the log is empty.
 fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> {
     let last = store.last_entry();
     (last.index > 0).then(|| HardState {
@@ -492,8 +499,9 @@ fn restored_state(store: &MessageStore, conf: &Membership) -> Option<HardState> 
     })
 }
 
-/// While the group's thread hangs, the others elect another leader. So this broker must not stay master, above all not
-/// at the name servers. This runs on a thread of its own, because a disk that hangs may block any other thread.
+/// While the group's thread hangs, the others elect another leader. So this broker must not stay
+/// master, above all not at the name servers. This runs on a thread of its own, because a disk that
+/// hangs may block any other thread.
 fn watch(pulse: &DriverWatchdog, broker: &BrokerState) {
     if !pulse.is_stalled() {
         return;
@@ -523,7 +531,8 @@ struct RaftDriver {
     inbox: Arc<DriverInbox>,
     status: Arc<Mutex<Option<RaftStatus>>>,
     tables: Arc<ReplicatedMetadata>,
-    /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind the first of them.
+    /// Committed changes of topics and groups that are not applied yet. Clients see nothing behind
+    /// the first of them.
     to_apply: VecDeque<CommittedMetadataEntry>,
     /// The end of the committed part of the log.
     commit: CommitWatermark,
@@ -679,8 +688,8 @@ impl RaftDriver {
                 message.entries.iter().try_for_each(|e| log.read(e, bytes))
             });
             let sent = sent.unwrap_or_else(|error| {
-                // Retention has deleted the entries meanwhile, or a read failed. The follower will learn where the log
-                // begins now.
+                // Retention has deleted the entries meanwhile, or a read failed. The follower will
+                // learn where the log begins now.
                 tracing::warn!(%error, member = name_of(message.to), "entries were not sent");
                 false
             });
@@ -691,7 +700,8 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Makes committed messages visible, up to the first change of topics or groups that is not applied yet.
+    /// Makes committed messages visible, up to the first change of topics or groups that is not
+    /// applied yet.
     fn publish_committed(&mut self) -> Result<(), RaftMemberError> {
         if let Some(reason) = self.tables.failure() {
             return Err(RaftMemberError::Io(io::Error::other(reason)));
@@ -729,7 +739,8 @@ impl RaftDriver {
             }
         }
         if !peers.contains_key(&self.id) {
-            // This member does not belong to the group, or not yet. The configured members know more.
+            // This member does not belong to the group, or not yet. The configured members know
+            // more.
             peers = self.configured.clone();
         }
         self.transport.set_peers(&peers);
@@ -754,8 +765,8 @@ impl RaftDriver {
             self.roll_back_metadata(0);
         }
         self.set_non_leader_role(role, term, leader);
-        // This comes last, because it waits for the thread that is writing, which may itself wait for a disk that
-        // hangs.
+        // This comes last, because it waits for the thread that is writing, which may itself wait
+        // for a disk that hangs.
         if role != RaftRole::Elected {
             self.store.follow_log().map_err(io::Error::other)?;
         }
@@ -822,7 +833,8 @@ impl RaftDriver {
         }
     }
 
-    /// Makes the broker the master of its group when all messages of earlier leaders are in their queues.
+    /// Makes the broker the master of its group when all messages of earlier leaders are in their
+    /// queues.
     fn become_master(&mut self) {
         let Some((term, told)) = self.leads else {
             return;
@@ -848,7 +860,8 @@ impl RaftDriver {
         });
     }
 
-    /// A follower copies consumer offsets from the leader's main address, which the leader sends in its greeting.
+    /// A follower copies consumer offsets from the leader's main address, which the leader sends in
+    /// its greeting.
     fn update_master_address(&self) {
         let Some(broker) = self.broker.upgrade() else {
             return;
@@ -869,8 +882,8 @@ impl RaftDriver {
         }
     }
 
-    /// Lets retention delete entries that are applied and not needed for the tables. When it has deleted some, the
-    /// member drops old configurations.
+    /// Lets retention delete entries that are applied and not needed for the tables. When it has
+    /// deleted some, the member drops old configurations.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
         let needed = self
             .member

@@ -1,13 +1,14 @@
-//! TCP connections between the members, on the ports of `dLegerPeers`. There are two in each direction: entries have a
-//! connection of their own, so that heartbeats, votes and answers never wait behind them.
+//! TCP connections between the members, on the ports of `dLegerPeers`. There are two in each
+//! direction: entries have a connection of their own, so that heartbeats, votes and answers never
+//! wait behind them.
 //!
-//! A connection begins with a greeting (`greeting`). Messages follow: `length of the message (4)`, `length of its
-//! frames (4)`, the message ([`PeerMessage::encode`]), its frames. An invalid or too long message closes the
-//! connection. Messages may get lost; Raft does not need more.
+//! A connection begins with a greeting (`greeting`). Messages follow: `length of the message (4)`,
+//! `length of its frames (4)`, the message ([`PeerMessage::encode`]), its frames. An invalid or too
+//! long message closes the connection. Messages may get lost; Raft does not need more.
 //!
-//! The transport has one thread of its own, which never waits for the group's thread. Instead, each member has a limit
-//! of bytes that were received and not handled yet. When a member has reached it, nothing more is read from its
-//! connection.
+//! The transport has one thread of its own, which never waits for the group's thread. Instead, each
+//! member has a limit of bytes that were received and not handled yet. When a member has reached
+//! it, nothing more is read from its connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -40,8 +41,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a member accepts no data for this long, the connection is opened again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// TCP keepalive: after this much silence the other machine is asked whether it is still there, and then in this
-/// interval.
+/// TCP keepalive: after this much silence the other machine is asked whether it is still there, and
+/// then in this interval.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_RETRIES: u32 = 3;
@@ -52,14 +53,16 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Limit of bytes that wait to be sent to one member; further messages are dropped.
 const ENTRY_OUTBOX_BYTES: usize = 64 * 1024 * 1024;
 const CONTROL_OUTBOX_BYTES: usize = 1024 * 1024;
-/// Limit of bytes that were received from one member and not handled yet. A larger message uses all of it.
+/// Limit of bytes that were received from one member and not handled yet. A larger message uses all
+/// of it.
 const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
 const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
 /// A message counts as this many bytes more than it has.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// Limit of connections without a greeting; for a new one the oldest is closed.
 const MAX_PENDING_HANDSHAKES: usize = 16;
-/// Limit of connections from ids that this member does not know (yet); for a new one the oldest is closed.
+/// Limit of connections from ids that this member does not know (yet); for a new one the oldest is
+/// closed.
 const MAX_UNKNOWN_PEERS: usize = 8;
 /// Size of the read buffer of each connection.
 const READ_BUFFER: usize = 256 * 1024;
@@ -264,8 +267,9 @@ impl PeerTransport {
         }
     }
 
-    /// Queues a message and never waits; the message may get lost. `frames` appends the frames of its entries. Returns
-    /// false when too much waits for that member already, or when the member is unknown.
+    /// Queues a message and never waits; the message may get lost. `frames` appends the frames of
+    /// its entries. Returns false when too much waits for that member already, or when the member
+    /// is unknown.
     pub fn send(
         &self,
         message: &PeerMessage,
@@ -319,21 +323,21 @@ async fn connect_loop(
     loop {
         let connected = connect(&resolver, &tls, &address).await;
         if let Err(error) = &connected
-            // Only one of the two connections logs this. It is not logged at once, because the members of a group start
-            // one after the other.
+            // Only one of the two connections logs this. It is not logged at once, because the
+            // members of a group start one after the other.
             && matches!(lane, PeerChannelKind::Words)
             && tried.elapsed() >= ABSENT_AFTER
             && outage.record_failure(Instant::now(), error)
         {
             tracing::warn!(
                 "no connection to {} of this group at {address}: {error}. Without a majority the group takes no messages; check dLegerPeers, and that the member runs",
-                crate::config::name_of(id)
+                broker_core::node::settings::name_of(id)
             );
         }
         if let Ok(mut stream) = connected {
             if let Some(after) = outage.record_success(Instant::now()) {
                 tracing::info!(
-                    member = crate::config::name_of(id),
+                    member = broker_core::node::settings::name_of(id),
                     ?after,
                     "connected again"
                 );
@@ -373,9 +377,9 @@ async fn connect(
     Err(last)
 }
 
-/// Turns on TCP keepalive and a limit for unacknowledged data. A machine that lost its power does not close its
-/// connections, and the kernel would keep them for a quarter of an hour, although the member may have another address
-/// by then.
+/// Turns on TCP keepalive and a limit for unacknowledged data. A machine that lost its power does
+/// not close its connections, and the kernel would keep them for a quarter of an hour, although the
+/// member may have another address by then.
 fn enable_keepalive(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
@@ -392,7 +396,8 @@ fn enable_keepalive(stream: &TcpStream) {
     }
 }
 
-/// Sends all bytes; returns false if there was no progress for [`WRITE_TIMEOUT`] or the connection broke.
+/// Sends all bytes; returns false if there was no progress for [`WRITE_TIMEOUT`] or the connection
+/// broke.
 async fn write(stream: &mut MaybeTlsStream, mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         match timeout(WRITE_TIMEOUT, stream.write(bytes)).await {
@@ -403,8 +408,8 @@ async fn write(stream: &mut MaybeTlsStream, mut bytes: &[u8]) -> bool {
     true
 }
 
-/// Sends the messages of the outbox until the connection breaks. The other side sends nothing here, so a successful
-/// read means that it closed the connection.
+/// Sends the messages of the outbox until the connection breaks. The other side sends nothing here,
+/// so a successful read means that it closed the connection.
 async fn send_loop(stream: &mut MaybeTlsStream, outbox: &PeerOutbox) {
     let mut nothing = [0];
     loop {
@@ -432,7 +437,8 @@ struct InboundConnection {
     stop: CancellationToken,
 }
 
-/// Accepted connections: for each member the newest one for each purpose, and a few of unknown programs.
+/// Accepted connections: for each member the newest one for each purpose, and a few of unknown
+/// programs.
 #[derive(Default)]
 struct InboundConnections {
     newest: u64,
@@ -440,8 +446,8 @@ struct InboundConnections {
     /// Connections without a greeting, oldest first.
     ungreeted: VecDeque<InboundConnection>,
     greeted: BTreeMap<(u64, PeerChannelKind), InboundConnection>,
-    /// Limits of the members. They outlive the connections, because messages of an old connection may not be handled
-    /// yet.
+    /// Limits of the members. They outlive the connections, because messages of an old connection
+    /// may not be handled yet.
     rooms: BTreeMap<(u64, PeerChannelKind), ReceiveBudget>,
 }
 
@@ -472,8 +478,8 @@ impl InboundConnections {
         InboundConnection { number, stop }
     }
 
-    /// Registers a connection after its greeting and returns the limit for its messages. `None` if a later connection
-    /// of the same member has already sent its greeting.
+    /// Registers a connection after its greeting and returns the limit for its messages. `None` if
+    /// a later connection of the same member has already sent its greeting.
     fn complete_handshake(
         &mut self,
         number: u64,
@@ -965,7 +971,8 @@ mod tests {
         one.hears(&RecordedEvent::Message(2, PeerMessageType::Append));
     }
 
-    /// Repeats a message until it arrives, because messages sent before the connection exists are dropped.
+    /// Repeats a message until it arrives, because messages sent before the connection exists are
+    /// dropped.
     fn reaches(from: &TestPeer, m: &PeerMessage, to: &TestPeer) {
         let until = Instant::now() + LIMIT;
         let wanted = RecordedEvent::Message(m.from, m.kind);

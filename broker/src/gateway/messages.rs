@@ -1,10 +1,14 @@
-//! Translates messages, codes and handles between gRPC and remoting. Everything here is a function over data.
+//! Translates messages, codes and handles between gRPC and remoting. Everything here is a function
+//! over data.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Read;
 
+use broker_core::pop::handle::ReceiptHandle;
+use broker_core::pop::queue::PopBatchId;
+use broker_core::pop::{PopQueueId, PopSource};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use grpc::code;
@@ -19,10 +23,6 @@ use protocol::message::{
     MessageId, RecordView, java_string_hash, properties, property, push_property, records, sys_flag,
 };
 use protocol::{RemotingCommand, response_code};
-
-use crate::leases::handle::ReceiptHandle;
-use crate::leases::queue::PopBatchId;
-use crate::leases::{PopQueueId, PopSource};
 
 /// Limits for the properties of users, as in upstream.
 const MAX_PROPERTIES: usize = 128;
@@ -261,8 +261,8 @@ fn unpack(packed: impl Read, most: u64) -> std::io::Result<Bytes> {
     Ok(body.into())
 }
 
-/// The queue of a message group among this many (Guava `Hashing.consistentHash` over Java's hash). It must never change, or the
-/// order of a group would be lost.
+/// The queue of a message group among this many (Guava `Hashing.consistentHash` over Java's hash).
+/// It must never change, or the order of a group would be lost.
 pub(super) fn queue_of_group(group: &str, queues: i32) -> i32 {
     let mut state = i64::from(java_string_hash(group)).cast_unsigned();
     let mut queue = 0;
@@ -297,8 +297,9 @@ pub(super) fn accepted_message_types(attribute: Option<&str>) -> Vec<i32> {
     }
 }
 
-/// When a failed message comes again, by a group's retry policy; `None` if the delay levels decide (upstream `CustomizedRetryPolicy`,
-/// `ExponentialRetryPolicy`). Clients use the last time for all further attempts. All clients know a list, and some know nothing else.
+/// When a failed message comes again, by a group's retry policy; `None` if the delay levels decide
+/// (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`). Clients use the last time for all
+/// further attempts. All clients know a list, and some know nothing else.
 pub(super) fn retry_times(policy: &serde_json::Value) -> Option<Vec<i64>> {
     /// Longest list. Doubled times reach their limit long before.
     const MAX_RETRY_DELAYS: usize = 64;

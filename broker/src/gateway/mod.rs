@@ -1,5 +1,6 @@
-//! Serves gRPC clients (5.x): translates their calls into the requests of remoting clients, which the broker then serves as
-//! usual. [`session`] is the connection of a client, [`messages`] and [`route`] translate.
+//! Serves gRPC clients (5.x): translates their calls into the requests of remoting clients, which
+//! the broker then serves as usual. [`session`] is the connection of a client, [`messages`] and
+//! [`route`] translate.
 
 mod messages;
 mod route;
@@ -10,6 +11,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::pop::PopQueueId;
+use broker_core::pop::handle::ReceiptHandle;
+use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
+use broker_core::pop::record::LeaseRecordWriter;
 use futures::channel::mpsc;
 use futures::future::join_all;
 use futures::{SinkExt, StreamExt};
@@ -31,11 +37,6 @@ use tokio_util::sync::CancellationToken;
 use self::messages::TransactionId;
 use self::route::EndpointMapping;
 use self::session::{DISCONNECTED_LEASE_MS, GrpcSession, LEASE_MS};
-use crate::BrokerState;
-use crate::leases::PopQueueId;
-use crate::leases::handle::ReceiptHandle;
-use crate::leases::queue::{MAX_BATCH, PopBatchId};
-use crate::leases::record::LeaseRecordWriter;
 use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::processor::{self, RequestDispatcher};
 
@@ -72,7 +73,8 @@ pub(crate) struct GrpcGateway {
     sessions: Mutex<HashMap<String, Arc<GrpcSession>>>,
 }
 
-/// Serves gRPC clients until `stop` is cancelled. `is_outside`: they cannot reach the brokers' own addresses.
+/// Serves gRPC clients until `stop` is cancelled. `is_outside`: they cannot reach the brokers' own
+/// addresses.
 pub(crate) async fn serve(
     door: Arc<RequestDispatcher>,
     listener: TcpListener,
@@ -163,7 +165,7 @@ fn combined_status<'a>(mut all: impl Iterator<Item = &'a Option<Status>>) -> Sta
 
 fn topic_of(resource: Option<Resource>) -> Result<String, Status> {
     let name = resource.unwrap_or_default().name;
-    match crate::topic::validate_name(&name) {
+    match broker_core::metadata::topic::validate_name(&name) {
         Ok(()) => Ok(name),
         Err(error) => Err(Status::new(code::ILLEGAL_TOPIC, error)),
     }
@@ -327,7 +329,8 @@ impl GrpcGateway {
             0 => self.broker.node.clock.now_ms(),
             time => time,
         };
-        // Only the fields that the broker reads, because serializing the whole header was a tenth of the cost of a send.
+        // Only the fields that the broker reads, because serializing the whole header was a tenth
+        // of the cost of a send.
         let request = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
             .with_ext("a", &*name)
             .with_ext("b", &*name)
@@ -404,7 +407,8 @@ impl GrpcGateway {
         let command = RemotingCommand::request(request_code::POP_MESSAGE).with_header(&header);
         let (tell, told) = oneshot::channel();
         let gateway = Arc::clone(self);
-        // The call ends when the client goes, but the broker must know what becomes of the messages.
+        // The call ends when the client goes, but the broker must know what becomes of the
+        // messages.
         tokio::spawn(async move {
             let response = session.invoke(command, poll + DEFAULT_CALL_TIMEOUT).await;
             let (messages, batches) = match response {
@@ -501,8 +505,8 @@ impl GrpcGateway {
         })
     }
 
-    /// Refuses an expired handle, because another consumer may have the message by now. Only the master can tell; others pass requests
-    /// on to it.
+    /// Refuses an expired handle, because another consumer may have the message by now. Only the
+    /// master can tell; others pass requests on to it.
     fn check_held(&self, claimed: &AckTarget) -> Result<(), Status> {
         let is_master = self.broker.node.is_master();
         if !is_master || leases::is_held(&self.broker, &claimed.claim()) {
@@ -580,7 +584,8 @@ impl GrpcGateway {
         })
     }
 
-    /// Copies a message to the dead-letter topic and acknowledges it. If the broker stops in between, both topics have it.
+    /// Copies a message to the dead-letter topic and acknowledges it. If the broker stops in
+    /// between, both topics have it.
     async fn move_to_dlq(
         &self,
         from: &CallContext,
@@ -779,7 +784,8 @@ impl grpc::MessagingService for GrpcGateway {
         let found = async {
             self.authenticate(&from)?;
             let mut message_queues = self.queues(&topic_of(request.topic)?).await?;
-            // A simple consumer asks one queue after the other, and would wait at each of an empty broker.
+            // A simple consumer asks one queue after the other, and would wait at each of an empty
+            // broker.
             if self
                 .sessions
                 .lock()

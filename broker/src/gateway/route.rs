@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{Topic, perm};
 use grpc::code;
 use grpc::message::{
     Address, Broker, Endpoints, MessageQueue, Resource, Status, permission, scheme,
@@ -11,8 +13,6 @@ use grpc::message::{
 use protocol::body::{BrokerData, QueueData, TopicRouteData};
 
 use super::messages;
-use crate::BrokerState;
-use crate::topic::{Topic, perm};
 
 /// How clients reach the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,8 @@ fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     }
 }
 
-/// `reached` finds the endpoints of the broker with this remoting address. Brokers that clients cannot reach are left out.
+/// `reached` finds the endpoints of the broker with this remoting address. Brokers that clients
+/// cannot reach are left out.
 fn of_route(
     route: &TopicRouteData,
     topic: &str,
@@ -161,7 +162,8 @@ fn endpoints(address: &str) -> Option<Endpoints> {
     })
 }
 
-/// What the members of a group read from: any queue of each broker, or in an ordered group every single queue.
+/// What the members of a group read from: any queue of each broker, or in an ordered group every
+/// single queue.
 pub(super) fn assigned(queues: Vec<MessageQueue>, is_ordered: bool) -> Vec<MessageQueue> {
     let is_readable = |queue: &MessageQueue| {
         [permission::READ, permission::READ_WRITE].contains(&queue.permission)

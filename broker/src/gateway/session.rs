@@ -1,11 +1,16 @@
-//! The session of a gRPC client: a remoting connection inside this process. So the broker treats the client like any other: its
-//! requests pass the same checks, `mqadmin` lists it, and it is asked what became of its transactions.
+//! The session of a gRPC client: a remoting connection inside this process. So the broker treats
+//! the client like any other: its requests pass the same checks, `mqadmin` lists it, and it is
+//! asked what became of its transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::pop::PopQueueId;
+use broker_core::pop::queue::PopBatchId;
+use broker_core::pop::record::LeaseRecordWriter;
 use futures::channel::mpsc::Sender;
 use grpc::message::{Status, TelemetryCommand, client_type};
 use grpc::{CallContext, GrpcError, code};
@@ -23,10 +28,6 @@ use remoting::in_process::InProcessClient;
 use remoting::signature::ACCESS_KEY;
 
 use super::messages;
-use crate::BrokerState;
-use crate::leases::PopQueueId;
-use crate::leases::queue::PopBatchId;
-use crate::leases::record::LeaseRecordWriter;
 use crate::messaging::{group_commit, leases};
 use crate::processor::RequestDispatcher;
 
@@ -130,7 +131,8 @@ impl GrpcSession {
         self.is_open() && self.user == from.signed.access_key
     }
 
-    /// Closes the session if the client has not been heard for long. Returns whether it is still open.
+    /// Closes the session if the client has not been heard for long. Returns whether it is still
+    /// open.
     pub(super) fn check_idle(&self) -> bool {
         self.connection.check_liveness()
     }
@@ -250,7 +252,8 @@ impl GrpcSession {
             subscription_data_set: profile.subscriptions.iter().map(subscription).collect(),
             unit_mode: false,
         };
-        // Each topic is a producer group. So any producer of the topic can be asked for a transaction.
+        // Each topic is a producer group. So any producer of the topic can be asked for a
+        // transaction.
         let producer = |topic: &String| ProducerData {
             group_name: topic.clone(),
         };

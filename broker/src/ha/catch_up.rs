@@ -1,6 +1,6 @@
-//! A master that starts asks its slaves what they have before it serves. It copies back the end of the log that it lost
-//! in a power cut, and the progress of consumers and of waiting messages on a slave meanwhile. Until then it is not master and not
-//! registered.
+//! A master that starts asks its slaves what they have before it serves. It copies back the end of
+//! the log that it lost in a power cut, and the progress of consumers and of waiting messages on a
+//! slave meanwhile. Until then it is not master and not registered.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin::AdminClient;
+use broker_core::node::role::{ReplicaRole, RoleState};
+use config::broker::BrokerConfig;
 use futures::future::join_all;
 use store::{LastShutdown, MessageStore};
 use tokio::task::JoinSet;
@@ -18,8 +20,6 @@ use super::divergence::{self, LogComparison, RemoteLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::HaStreamStart;
 use super::{HaContext, InSyncPolicy, slave};
-use crate::config::BrokerConfig;
-use crate::role::{ReplicaRole, RoleState};
 
 /// Content of the file `unsettled` if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
@@ -32,9 +32,9 @@ const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
 /// Limit for the request to a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all messages that it
-/// acknowledged, but not the offsets that consumers committed to its slaves since then. And somebody may have restored
-/// an older copy of the volume.
+/// Whether a master asks its slaves at all. It does so even after an orderly stop: it has all
+/// messages that it acknowledged, but not the offsets that consumers committed to its slaves since
+/// then. And somebody may have restored an older copy of the volume.
 pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
@@ -48,14 +48,14 @@ fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
         || marker_path(config).exists()
 }
 
-/// A file in the store's directory that exists from the first suspicion of lost messages until the master serves. If the
-/// broker is stopped in between, its log looks complete at the next start.
+/// A file in the store's directory that exists from the first suspicion of lost messages until the
+/// master serves. If the broker is stopped in between, its log looks complete at the next start.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the volume was empty when the file was written. Then the tables were lost, too, even if a part of the log
-/// was copied back since.
+/// Whether the volume was empty when the file was written. Then the tables were lost, too, even if
+/// a part of the log was copied back since.
 fn is_volume_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     is_empty(store) || fs::read(marker_path(config)).is_ok_and(|text| text == VOLUME_LOST)
 }
@@ -100,14 +100,15 @@ struct SlavePollResult {
     furthest: Option<(String, HaPeerInfo)>,
 }
 
-/// Whether the master may serve after this round. `lost`: acknowledged messages may be missing; `empty`: the store is
-/// empty.
+/// Whether the master may serve after this round. `lost`: acknowledged messages may be missing;
+/// `empty`: the store is empty.
 fn may_serve(round: &SlavePollResult, lost: bool, empty: bool, sync: bool) -> bool {
     if round.answered > 0 {
         return true;
     }
     match (round.told, round.slaves) {
-        // No slave is registered: either the group is new, or its slaves lost power, too, and are not up yet.
+        // No slave is registered: either the group is new, or its slaves lost power, too, and are
+        // not up yet.
         (true, 0) => empty || !(sync && lost),
         // A slave that does not answer may have messages that are missing here.
         (true, _) => !lost,
@@ -159,7 +160,8 @@ pub(super) async fn run(node: &HaContext) {
                 Ok(_) => {}
                 Err(reason) => {
                     settled = false;
-                    // A part was copied. If the master served now, the slave would cut off the rest of its log.
+                    // A part was copied. If the master served now, the slave would cut off the rest
+                    // of its log.
                     if broker.store.written() > had {
                         begun = Instant::now();
                     }
@@ -167,13 +169,21 @@ pub(super) async fn run(node: &HaContext) {
                 }
             }
         }
-        // Without the tables the master must not serve, because its slaves would copy its empty ones.
+        // Without the tables the master must not serve, because its slaves would copy its empty
+        // ones.
         if settled
             && lost
             && !tables
             && let Some((address, _)) = &round.furthest
         {
-            match crate::slave::recover_metadata(broker, &node.client, address, volume_lost).await {
+            match crate::ha::metadata_sync::recover_metadata(
+                broker,
+                &node.client,
+                address,
+                volume_lost,
+            )
+            .await
+            {
                 Ok(()) => tables = true,
                 Err(reason) => {
                     settled = false;
@@ -206,9 +216,10 @@ pub(super) async fn run(node: &HaContext) {
     )
     .await;
     let slaves = [native.as_slice(), &stock].concat();
-    crate::slave::recover_offsets(broker, &node.client, &slaves).await;
+    crate::ha::metadata_sync::recover_offsets(broker, &node.client, &slaves).await;
     if role.sync && !native.is_empty() {
-        // These slaves are up and know this address. When one of them follows, no send is answered SLAVE_NOT_AVAILABLE.
+        // These slaves are up and know this address. When one of them follows, no send is answered
+        // SLAVE_NOT_AVAILABLE.
         broker.node.allow_slaves();
         let following = "waiting for a slave to connect";
         broker.node.set_catch_up_reason(Some(following.to_owned()));
@@ -314,7 +325,8 @@ async fn recover_log_tail(
         };
         let compared = divergence::compare(store, &other, info).await?;
         if compared != LogComparison::Same {
-            // The master's log is the valid one. The slave will cut off its own from where they differ.
+            // The master's log is the valid one. The slave will cut off its own from where they
+            // differ.
             tracing::warn!(
                 address,
                 ?compared,

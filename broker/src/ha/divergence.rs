@@ -1,8 +1,9 @@
 //! Finds the position at which the logs of two brokers of a group begin to differ.
 //!
-//! Each message in the log contains its own position, its time and its producer's key. So if two logs are equal in the
-//! last bytes before a position, they are equal in everything before it. This allows a binary search for the end of the
-//! last common message: first over the beginnings of the files, then over the messages of one file.
+//! Each message in the log contains its own position, its time and its producer's key. So if two
+//! logs are equal in the last bytes before a position, they are equal in everything before it. This
+//! allows a binary search for the end of the last common message: first over the beginnings of the
+//! files, then over the messages of one file.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use store::MessageStore;
 
 use super::peer::{self, HaPeerInfo, MAX_RANGE_BYTES};
 
-/// Bytes that are compared: at the end of the part that both logs have, and at the beginning of each file.
+/// Bytes that are compared: at the end of the part that both logs have, and at the beginning of
+/// each file.
 const WINDOW: u64 = 64 << 10;
 const HEAD: u64 = 4 << 10;
 
@@ -43,8 +45,8 @@ pub(super) async fn compare(
     if high <= low {
         return Ok(LogComparison::Nothing);
     }
-    // The end of a file may be filled with zeros, which are equal in any two logs. So the compared range must contain
-    // part of a message.
+    // The end of a file may be filled with zeros, which are equal in any two logs. So the compared
+    // range must contain part of a message.
     let size = store.segment_size();
     let mut window = WINDOW;
     loop {
@@ -66,7 +68,8 @@ pub(super) async fn compare(
         .collect();
     let (from, to) = match last_same(store, other, &heads).await? {
         Some(file) => (heads[file].0, (heads[file].0 + size).min(high)),
-        // The first file differs in its first bytes, but a few messages before the difference may be equal.
+        // The first file differs in its first bytes, but a few messages before the difference may
+        // be equal.
         None => heads[0],
     };
     let reader = Arc::clone(store);
@@ -97,8 +100,8 @@ pub(super) async fn compare(
 /// Bytes of the header of a blank record.
 const BLANK: u64 = 8;
 
-/// The beginning of the first file that is missing here and that the other broker has. The log must be copied again
-/// from there.
+/// The beginning of the first file that is missing here and that the other broker has. The log must
+/// be copied again from there.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
     other: &RemoteLog<'_>,
@@ -114,7 +117,8 @@ pub(super) async fn missing_here(
     Ok(Some(from))
 }
 
-/// The last of these ranges that is equal in both logs. If a range is equal, all ranges before it are equal, too.
+/// The last of these ranges that is equal in both logs. If a range is equal, all ranges before it
+/// are equal, too.
 async fn last_same(
     store: &Arc<MessageStore>,
     other: &RemoteLog<'_>,

@@ -1,7 +1,8 @@
 //! The master's side of replication: one task for each slave, all on the replication thread.
 //!
-//! The newest part of the log is copied from memory. Older parts are read by a thread that may block, no faster than
-//! `haCatchUpBytesPerSecond`, so that a slave that catches up leaves enough of the disk to clients.
+//! The newest part of the log is copied from memory. Older parts are read by a thread that may
+//! block, no faster than `haCatchUpBytesPerSecond`, so that a slave that catches up leaves enough
+//! of the disk to clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,6 +12,8 @@ use std::sync::atomic::Ordering;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use broker_core::node::role::ReplicaRole;
+use config::broker::BrokerConfig;
 use remoting::listen::canonical;
 use remoting::tls::MaybeTlsStream;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
@@ -20,8 +23,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use super::protocol::{HEADER_BYTES, HaStreamStart, OffsetReportReader, encode_header};
 use super::replicas::{InSyncPolicy, SlaveReplica};
 use super::{HaContext, TICK};
-use crate::config::BrokerConfig;
-use crate::role::ReplicaRole;
 
 /// Limit of slaves; further connections are closed at once.
 const MAX_SLAVES: usize = 64;
@@ -55,9 +56,9 @@ impl DiskReadLimiter {
     }
 }
 
-/// Limit in bytes per second for a slave that is `behind` bytes behind, while the log grows by `growth` bytes per
-/// second; 0 means no limit. A slave that is in sync has no limit. The limit is at least twice the growth, so that
-/// every slave catches up.
+/// Limit in bytes per second for a slave that is `behind` bytes behind, while the log grows by
+/// `growth` bytes per second; 0 means no limit. A slave that is in sync has no limit. The limit is
+/// at least twice the growth, so that every slave catches up.
 fn catch_up_rate(config: &BrokerConfig, behind: u64, growth: u64) -> u64 {
     let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
     match bytes(config.ha_catch_up_bytes_per_second) {
@@ -88,8 +89,8 @@ pub(super) async fn accept(node: &HaContext, listener: TcpListener) {
     }
 }
 
-/// In regular intervals: answers sends that waited too long for slaves, checks which slaves are still in sync, and
-/// measures the growth of the log.
+/// In regular intervals: answers sends that waited too long for slaves, checks which slaves are
+/// still in sync, and measures the growth of the log.
 pub(super) async fn tick_loop(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
     let (mut from, mut since) = (broker.store.written(), Instant::now());
@@ -116,7 +117,8 @@ pub(super) async fn tick_loop(node: &HaContext) {
     }
 }
 
-/// Releases the responses that a change can affect: a slave reported its position, connected or disconnected.
+/// Releases the responses that a change can affect: a slave reported its position, connected or
+/// disconnected.
 fn release_acks(node: &HaContext) {
     let HaContext { broker, ha, .. } = node;
     let rule = InSyncPolicy::new(&broker.node.config());
@@ -252,7 +254,8 @@ impl<'a> HaConnection<'a> {
             && self.node.broker.store.written() > self.next
     }
 
-    /// Handles reports of the slave. The first one says where the stream begins; each says how much the slave has.
+    /// Handles reports of the slave. The first one says where the stream begins; each says how much
+    /// the slave has.
     fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (mut first, mut last) = (None, None);
         self.reports.feed(bytes, |report| {
@@ -402,7 +405,8 @@ fn milliseconds(value: i32) -> Duration {
     Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
-/// Appends chunks of at most `batch` bytes from `next` on, up to about `limit` bytes. Returns the position behind them.
+/// Appends chunks of at most `batch` bytes from `next` on, up to about `limit` bytes. Returns the
+/// position behind them.
 fn chunks(
     store: &store::MessageStore,
     mut next: u64,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use broker_core::BrokerState;
+use broker_core::node::role::ReplicaRole;
+use broker_core::replication::replicas::SlaveReplica;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::InSyncPolicy;
-use crate::BrokerState;
-use crate::replicas::SlaveReplica;
-use crate::role::ReplicaRole;
 
 /// Writes the replication metrics of a master or a slave.
 pub(crate) fn write_metrics(page: &mut MetricsPage, broker: &BrokerState) {

@@ -1,20 +1,23 @@
 //! Replication of the log between a master and its slaves.
 //!
 //! * [`protocol`]: Apache's HA stream, without I/O.
-//! * `master`: sends the log to slaves. [`crate::replicas`] notes what each slave has and decides what counts as
-//!   replicated.
-//! * `slave`: copies the log of a master. [`crate::ha_client`] is the state that other parts may read.
-//! * `peer`, `history`: requests between our own brokers before a stream begins, and the search for the position at
-//!   which two logs differ.
+//! * `master`: sends the log to slaves. [`broker_core::replication::replicas`] notes what each
+//!   slave has and decides what counts as replicated.
+//! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
+//!   other parts may read.
+//! * `peer`, `history`: requests between our own brokers before a stream begins, and the search for
+//!   the position at which two logs differ.
 //! * `metrics`: both sides in `/metrics`.
 //! * `settle`: a master that starts first gets back from its slaves what it may have lost.
 //!
-//! All of it runs on one thread with its own runtime, so that slow disks and busy connections never delay it. The
-//! thread is woken when the log grows, but only if it waits for that, and not for each message.
+//! All of it runs on one thread with its own runtime, so that slow disks and busy connections never
+//! delay it. The thread is woken when the log grows, but only if it waits for that, and not for
+//! each message.
 
 mod catch_up;
 mod divergence;
 mod master;
+pub mod metadata_sync;
 mod metrics;
 pub(crate) mod peer;
 pub mod protocol;
@@ -28,6 +31,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use ::protocol::body::{HAClientRuntimeInfo, HAConnectionRuntimeInfo, HARuntimeInfo};
+use broker_core::BrokerState;
+use broker_core::node::role::{ReplicaRole, RoleState};
+use broker_core::node::settings::BrokerSettings;
+use broker_core::replication::replicas;
+use broker_core::replication::replicas::InSyncPolicy;
+use config::broker::BrokerConfig;
 use parking_lot::Mutex;
 use remoting::{HostResolver, RemotingClient};
 use store::MessageStore;
@@ -35,15 +44,11 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::metrics::write_metrics;
 pub use self::protocol::MAX_CHUNK;
 
-pub(crate) use self::metrics::write_metrics;
-use crate::BrokerState;
-use crate::config::{BrokerConfig, BrokerSettings};
-use crate::replicas::{self, InSyncPolicy};
-use crate::role::{ReplicaRole, RoleState};
-
-/// Interval of everything that depends on time: heartbeats, silent connections, sends that waited too long.
+/// Interval of everything that depends on time: heartbeats, silent connections, sends that waited
+/// too long.
 const TICK: Duration = Duration::from_millis(100);
 
 /// State that the replication tasks share with the broker that started them.
@@ -76,8 +81,8 @@ impl Drop for ParkedTaskGuard<'_> {
 
 impl LogGrowthNotifier {
     fn raise(&self) {
-        // Pairs with the fence below: either the waiting task sees the new watermark, or this thread sees the waiting
-        // task.
+        // Pairs with the fence below: either the waiting task sees the new watermark, or this
+        // thread sees the waiting task.
         fence(Ordering::SeqCst);
         if self.parked.load(Ordering::Relaxed) > 0 {
             self.moved.notify_waiters();
@@ -125,7 +130,8 @@ impl HaService {
         }
     }
 
-    /// Ends the thread and waits for it. After that, no more data of a master reaches the store. Blocks.
+    /// Ends the thread and waits for it. After that, no more data of a master reaches the store.
+    /// Blocks.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.lock().take() {
@@ -191,8 +197,8 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     }
 }
 
-/// The role with which a broker starts. A master that may have lost messages is `Undecided` until it has asked its
-/// slaves.
+/// The role with which a broker starts. A master that may have lost messages is `Undecided` until
+/// it has asked its slaves.
 pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
     let role = RoleState::configured(config);
     if !catch_up::is_needed(config, &role) {

@@ -1,24 +1,24 @@
-//! Requests between our own brokers of one group, on the main port, with codes that upstream does not use.
+//! Requests between our own brokers of one group, on the main port, with codes that upstream does
+//! not use.
 //!
 //! A stock broker answers REQUEST_CODE_NOT_SUPPORTED, and this is how we recognise it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::node::role::{MasterAddress, ReplicaRole};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::RemotingClient;
 use serde::{Deserialize, Serialize};
 use store::MessageStore;
 
-use crate::BrokerState;
-use crate::role::{MasterAddress, ReplicaRole};
-
 /// Asks a broker for its identity and the range of its log.
 pub(crate) const HA_PEER_INFO: i32 = 21_001;
 /// Asks a broker for the checksums of ranges of its log.
 pub(crate) const HA_CHECKSUMS: i32 = 21_002;
-/// Tells a slave that the sender is its master. The slave cannot learn it from a name server, because the master is not
-/// registered yet.
+/// Tells a slave that the sender is its master. The slave cannot learn it from a name server,
+/// because the master is not registered yet.
 pub(crate) const HA_FOLLOW: i32 = 21_003;
 
 /// Feature bit: the broker begins the stream exactly where it is asked to, and compares logs.
@@ -27,7 +27,8 @@ const FEATURE_EXACT_START: u64 = 1;
 pub(super) const MAX_RANGES: usize = 64;
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Limit of the wait for a slave that acts for its master: one attempt to send a message takes at most 3 s.
+/// Limit of the wait for a slave that acts for its master: one attempt to send a message takes at
+/// most 3 s.
 const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fields of EXCHANGE_BROKER_HA_INFO.
@@ -59,8 +60,8 @@ impl HaPeerInfo {
     fn of(broker: &BrokerState) -> Self {
         let role = broker.node.role.current();
         let store = &broker.store;
-        // The end is read before the beginning. Otherwise a deletion in between could make the log look longer than it
-        // is.
+        // The end is read before the beginning. Otherwise a deletion in between could make the log
+        // look longer than it is.
         let (confirmed, written) = (store.confirm_offset(), store.written());
         Self {
             features: FEATURE_EXACT_START,
@@ -109,7 +110,8 @@ struct ChecksumResponse {
     checksums: Vec<Option<u32>>,
 }
 
-/// Fields in which a slave that looks for its master sends its addresses: for clients, and for brokers.
+/// Fields in which a slave that looks for its master sends its addresses: for clients, and for
+/// brokers.
 const CALLER: &str = "caller";
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
 
@@ -155,8 +157,8 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let _ = client.invoke(slave, request, TIMEOUT).await;
 }
 
-/// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its response its progress
-/// does not change any more.
+/// Asks a slave to stop acting for this master, which returns (EXCHANGE_BROKER_HA_INFO). After its
+/// response its progress does not change any more.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
@@ -181,8 +183,8 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
     );
 }
 
-/// Serves EXCHANGE_BROKER_HA_INFO (906). A returning master of 5.x sends it to each slave before it takes their offsets
-/// and registers; a starting slave of 5.x asks its master with it.
+/// Serves EXCHANGE_BROKER_HA_INFO (906). A returning master of 5.x sends it to each slave before it
+/// takes their offsets and registers; a starting slave of 5.x asks its master with it.
 pub(crate) fn exchange_ha_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -201,8 +203,8 @@ pub(crate) fn exchange_ha_info(
                     "this slave is still sending messages to another master",
                 );
             }
-            // A stock master registers only when this slave copies its log. Its main address comes from the name
-            // servers later, because the tables of a master that returns are old.
+            // A stock master registers only when this slave copies its log. Its main address comes
+            // from the name servers later, because the tables of a master that returns are old.
             broker.node.role.update(|now| {
                 if now.role == ReplicaRole::Slave && now.master.address.is_none() {
                     now.master.ha_address = Some(master.to_owned());
@@ -244,8 +246,8 @@ pub(crate) fn get_checksums(
     RemotingCommand::response(response_code::SUCCESS).json_body(&ChecksumResponse { checksums })
 }
 
-/// CRC-32 of `from..to` of the log; `None` if the log does not have all of it, or if the range is too long. Reads the
-/// log, so it may block.
+/// CRC-32 of `from..to` of the log; `None` if the log does not have all of it, or if the range is
+/// too long. Reads the log, so it may block.
 pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u32> {
     const PIECE: u64 = 256 << 10;
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written() {
@@ -273,8 +275,8 @@ pub(super) async fn fetch_peer_info(
     ask(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
-/// Asks a master. The request contains this slave's addresses, so that a master that is not serving yet can find its
-/// slaves.
+/// Asks a master. The request contains this slave's addresses, so that a master that is not serving
+/// yet can find its slaves.
 pub(super) async fn fetch_master_info(
     client: &RemotingClient,
     own: &BrokerState,
@@ -303,9 +305,9 @@ async fn ask(
     Ok((info.features & FEATURE_EXACT_START != 0).then_some(info))
 }
 
-/// The address at which this broker sends its requests to the master. Name servers return `brokerIP1`, which is for
-/// clients and may be unreachable from here. The replication address has the host of `brokerIP2`, which is for slaves,
-/// so the main port is first tried at that host.
+/// The address at which this broker sends its requests to the master. Name servers return
+/// `brokerIP1`, which is for clients and may be unreachable from here. The replication address has
+/// the host of `brokerIP2`, which is for slaves, so the main port is first tried at that host.
 pub(crate) async fn main_address(
     client: &RemotingClient,
     broker: &BrokerState,
@@ -369,8 +371,8 @@ pub(super) async fn fetch_checksums(
     Ok(response.checksums)
 }
 
-/// Asks a stock master one of upstream's requests. If it is too busy to answer, the slave tries again later, because it
-/// cannot continue without the response.
+/// Asks a stock master one of upstream's requests. If it is too busy to answer, the slave tries
+/// again later, because it cannot continue without the response.
 async fn invoke_upstream(
     client: &RemotingClient,
     address: &str,

@@ -1,17 +1,18 @@
-//! Apache's HA stream, as in 4.9.7 and 5.3.3, without I/O. The network may split the bytes anywhere.
+//! Apache's HA stream, as in 4.9.7 and 5.3.3, without I/O. The network may split the bytes
+//! anywhere.
 //!
-//! Slave to master: 8 bytes, the end of the slave's log. Master to slave: 8 bytes position, 4 bytes size, then that
-//! many bytes of the log; size 0 is a heartbeat. All numbers are big-endian.
+//! Slave to master: 8 bytes, the end of the slave's log. Master to slave: 8 bytes position, 4 bytes
+//! size, then that many bytes of the log; size 0 is a heartbeat. All numbers are big-endian.
 //!
-//! Our own slaves may send the complement of a position as their first report, which no stock slave does. It means
-//! "begin exactly there". A plain 0 means "begin at the start of your last file".
+//! Our own slaves may send the complement of a position as their first report, which no stock slave
+//! does. It means "begin exactly there". A plain 0 means "begin at the start of your last file".
 
 /// Bytes of a report.
 pub const REPORT_BYTES: usize = 8;
 /// Bytes of the header of a chunk.
 pub const HEADER_BYTES: usize = 12;
 /// Limit of the bytes in one chunk, sent or received.
-pub const MAX_CHUNK: u32 = crate::config::MAX_HA_CHUNK;
+pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
 
 /// Where a slave wants the stream to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,12 @@
-//! The slave's side of replication: it finds its master, compares the two logs, and copies the master's log.
+//! The slave's side of replication: it finds its master, compares the two logs, and copies the
+//! master's log.
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::node::role::{ReplicaRole, RoleState};
 use remoting::LogThrottle;
 use remoting::tls::MaybeTlsStream;
 use store::{MessageStore, PutError};
@@ -16,15 +18,15 @@ use super::divergence::{self, LogComparison, RemoteLog, blocking};
 use super::peer::{self, HaPeerInfo};
 use super::protocol::{HaChunkReader, HaStreamEvent, HaStreamStart};
 use super::{HaContext, TICK};
-use crate::role::{ReplicaRole, RoleState};
 
-/// First pause before a new attempt to reach the master; each further pause is twice as long. Upstream waits 5 s. We
-/// begin earlier, because a synchronous master answers SLAVE_NOT_AVAILABLE until its slave is back.
+/// First pause before a new attempt to reach the master; each further pause is twice as long.
+/// Upstream waits 5 s. We begin earlier, because a synchronous master answers SLAVE_NOT_AVAILABLE
+/// until its slave is back.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// If only the replication address is known, the slave waits this long for the main address. Without it, the slave
-/// cannot find out whether the master is one of ours.
+/// If only the replication address is known, the slave waits this long for the main address.
+/// Without it, the slave cannot find out whether the master is one of ours.
 const MAIN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval in which a slave asks for the end of its master's log, to know how far it is behind.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,8 +59,8 @@ impl MasterEndpoints {
         (main.is_some() || replication.is_some()).then_some(Self { main, replication })
     }
 
-    /// Whether a stream that began with `other` may continue. It may if a name server currently does not know the
-    /// master.
+    /// Whether a stream that began with `other` may continue. It may if a name server currently
+    /// does not know the master.
     fn agrees_with(&self, other: &Self) -> bool {
         let agree = |a: &Option<String>, b: &Option<String>| match (a, b) {
             (Some(a), Some(b)) => a == b,
@@ -156,14 +158,15 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
                 if info.is_undecided() {
                     return Err(format!("{main} does not serve as master yet"));
                 }
-                // The address is outdated. This slave must not cut its log back to that of another slave.
+                // The address is outdated. This slave must not cut its log back to that of another
+                // slave.
                 if info.is_slave() {
                     return Err(format!("{main} is a slave itself"));
                 }
                 check_identity(node, main, &info)?;
                 align(node, main, &info).await?;
-                // This also applies if the end is lower than before: the master lost the end of its log, or it is
-                // another broker.
+                // This also applies if the end is lower than before: the master lost the end of its
+                // log, or it is another broker.
                 node.broker
                     .link
                     .update(|link| link.master_end = Some(info.written));
@@ -216,9 +219,10 @@ async fn follow(node: &HaContext, target: &MasterEndpoints) -> Result<(), String
     }
 }
 
-/// Lets an empty slave of ours begin with a stock master's oldest message; a stock slave begins with the last file. The
-/// slave must ask for a position, but position 0 means "the last file". So it asks for position 1 and writes the first
-/// byte itself. That byte is always 0: it is the highest byte of a message's length, and no message is that long.
+/// Lets an empty slave of ours begin with a stock master's oldest message; a stock slave begins
+/// with the last file. The slave must ask for a position, but position 0 means "the last file". So
+/// it asks for position 1 and writes the first byte itself. That byte is always 0: it is the
+/// highest byte of a message's length, and no message is that long.
 async fn oldest_upstream_position(node: &HaContext, main: &str) -> Result<HaStreamStart, String> {
     let store = &node.broker.store;
     match peer::fetch_upstream_range(&node.client, main).await? {
@@ -235,8 +239,8 @@ async fn oldest_upstream_position(node: &HaContext, main: &str) -> Result<HaStre
     }
 }
 
-/// Without a name server only the replication address is known. By default its port is one above the main port, so the
-/// slave tries that address.
+/// Without a name server only the replication address is known. By default its port is one above
+/// the main port, so the slave tries that address.
 async fn guess_main(node: &HaContext, target: &MasterEndpoints) -> Option<String> {
     let (host, port) = target.replication.as_ref()?.rsplit_once(':')?;
     let main = format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(1)?);
@@ -294,7 +298,8 @@ pub(super) async fn connect(
     encrypted.map_err(|error| format!("{address}: {error}"))
 }
 
-/// Waits until everything received is written, and also flushed if this slave acknowledges only flushed data.
+/// Waits until everything received is written, and also flushed if this slave acknowledges only
+/// flushed data.
 async fn wait_persisted(node: &HaContext) -> Result<(), String> {
     let store = &node.broker.store;
     store.drive();
@@ -319,7 +324,8 @@ async fn wait_persisted(node: &HaContext) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes this log a beginning of the master's log: cuts off what the master does not have, or empties the log.
+/// Makes this log a beginning of the master's log: cuts off what the master does not have, or
+/// empties the log.
 async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(), String> {
     let store = &node.broker.store;
     let (min, end) = (store.min_phy_offset(), store.written());
@@ -353,7 +359,8 @@ async fn align(node: &HaContext, address: &str, info: &HaPeerInfo) -> Result<(),
                 info.min, info.written
             ));
         }
-        // The master deleted old files while this slave was away, or not even the first message arrived completely.
+        // The master deleted old files while this slave was away, or not even the first message
+        // arrived completely.
         LogComparison::Nothing => {
             tracing::warn!(
                 own = ?(min, end),
@@ -594,8 +601,9 @@ impl<'a> HaStreamAppender<'a> {
     }
 }
 
-/// Whether a message, or the blank record at the end of a file, can begin with these bytes at this position. A stock
-/// master sends data from any position, so this is the only check that its log continues this one.
+/// Whether a message, or the blank record at the end of a file, can begin with these bytes at this
+/// position. A stock master sends data from any position, so this is the only check that its log
+/// continues this one.
 fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     const MAGIC_AT: usize = 4;
     const POSITION_AT: usize = 28;

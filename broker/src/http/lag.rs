@@ -1,17 +1,17 @@
 //! How far consumer groups are behind, for `/metrics` (upstream `ConsumerLagCalculator`).
 //!
-//! Upstream knows only groups that are online. Here a group whose consumers are all gone is included as well, because its
-//! messages wait, too.
+//! Upstream knows only groups that are online. Here a group whose consumers are all gone is
+//! included as well, because its messages wait, too.
 
 use std::time::Duration;
 
-use crate::BrokerState;
-use crate::leases::queue::QueueLeases;
-use crate::leases::{PopQueueId, PopSource};
-use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
+use broker_core::BrokerState;
+use broker_core::pop::queue::QueueLeases;
+use broker_core::pop::{PopQueueId, PopSource};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
-/// The age of a message may have to be read from disk. After this time, the remaining ages are left out, so that a
-/// collector does not give up and miss all other metrics.
+/// The age of a message may have to be read from disk. After this time, the remaining ages are left
+/// out, so that a collector does not give up and miss all other metrics.
 const AGE_READ_BUDGET: Duration = Duration::from_secs(2);
 
 /// What a group has to do in a topic.
@@ -25,7 +25,8 @@ pub(super) struct ConsumerLag {
     pub(super) ready: i64,
     /// Messages that consumers have got, but not acknowledged.
     pub(super) in_flight: i64,
-    /// How long the first message that is not acknowledged has been waiting; `None` if there was no time to read it.
+    /// How long the first message that is not acknowledged has been waiting; `None` if there was no
+    /// time to read it.
     pub(super) lag_ms: Option<i64>,
     /// The same for the first message that no consumer has got.
     pub(super) queueing_ms: Option<i64>,
@@ -81,7 +82,8 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
     all
 }
 
-/// The first of several messages in the log, in different queues of a topic: position, queue, offset there.
+/// The first of several messages in the log, in different queues of a topic: position, queue,
+/// offset there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct OldestMessage(Option<(i64, i32, i64)>);
 
@@ -159,7 +161,8 @@ fn measure(
     Some((backlog, firsts))
 }
 
-/// The first message that is not acknowledged, the first that nobody has got, and the number of messages on lease.
+/// The first message that is not acknowledged, the first that nobody has got, and the number of
+/// messages on lease.
 fn of_leases(queue: &QueueLeases) -> (i64, i64, i64) {
     let in_flight = i64::try_from(queue.messages()).unwrap_or(i64::MAX);
     (queue.committable_offset(), queue.next(), in_flight)

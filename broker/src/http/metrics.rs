@@ -1,16 +1,16 @@
 //! What the broker tells about itself in `/metrics`, under names of our own.
 //!
-//! Counters of the send path are plain atomics. All other values are read when somebody asks for the metrics.
+//! Counters of the send path are plain atomics. All other values are read when somebody asks for
+//! the metrics.
 
 use std::sync::atomic::Ordering;
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::upstream_metrics;
 use crate::context::AdminContext;
 use crate::ha;
-use crate::processor::Authorizer;
-use crate::topic::TRANS_HALF_TOPIC;
 
 /// The response of `/metrics`. May read from disk.
 pub(super) fn text(context: &AdminContext) -> String {
@@ -26,7 +26,7 @@ pub(super) fn text(context: &AdminContext) -> String {
         ("id", broker.node.role.current().broker_id.to_string()),
         ("address", broker.node.address().to_owned()),
         ("config_hash", settings.config_hash.clone()),
-        ("version", crate::cli::version().to_owned()),
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
     page.gauges(
         "rocketmq_broker_info",
@@ -181,7 +181,7 @@ pub(super) fn text(context: &AdminContext) -> String {
 }
 
 /// TLS and access control.
-fn security(page: &mut MetricsPage, broker: &crate::BrokerState) {
+fn security(page: &mut MetricsPage, broker: &broker_core::BrokerState) {
     let tls = &broker.node.tls;
     page.counter(
         "rocketmq_tls_refused",
@@ -194,9 +194,16 @@ fn security(page: &mut MetricsPage, broker: &crate::BrokerState) {
         "when the first TLS certificate expires, in seconds since 1970",
         expires.into_iter().collect(),
     );
-    let guard = Authorizer::of(broker);
-    let refused = guard.as_ref().map_or_else(Vec::new, |guard| {
-        let refusals = guard.denials();
+    let denials = match &broker.node.acl {
+        Some(acl) => Some(&acl.refusals),
+        None => broker
+            .node
+            .settings
+            .raw
+            .authentication_enabled
+            .then_some(&broker.metadata.users.refusals),
+    };
+    let refused = denials.map_or_else(Vec::new, |refusals| {
         let reasons = [
             ("unsigned", &refusals.unsigned),
             ("signature", &refusals.signature),
@@ -247,7 +254,8 @@ fn process(page: &mut MetricsPage, boot_timestamp: i64) {
         "resident memory",
         known(pages.map(|pages| pages * rustix::param::page_size() as u64)),
     );
-    // utime and stime are fields 14 and 15. They are counted from the end of the name, which may contain spaces.
+    // utime and stime are fields 14 and 15. They are counted from the end of the name, which may
+    // contain spaces.
     let stat = std::fs::read_to_string("/proc/self/stat").ok();
     let ticks = stat.as_deref().and_then(|s| {
         let mut fields = s.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);

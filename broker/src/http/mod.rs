@@ -1,5 +1,5 @@
-//! The responses of `/livez`, `/readyz`, `/startupz` and `/metrics`. [`remoting::http`] is the server; it has a thread of
-//! its own.
+//! The responses of `/livez`, `/readyz`, `/startupz` and `/metrics`. [`remoting::http`] is the
+//! server; it has a thread of its own.
 
 mod lag;
 mod metrics;
@@ -7,11 +7,10 @@ mod upstream_metrics;
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use broker_core::node::LifecyclePhase;
 use parking_lot::Mutex;
 
 use crate::context::AdminContext;
-use crate::ha;
-use crate::node::LifecyclePhase;
 
 /// The state behind the probes. It exists before the store is opened and until after it is closed.
 #[derive(Default)]
@@ -59,26 +58,7 @@ impl remoting::http::HealthCheck for ProbeState {
         let Some(context) = self.context() else {
             return Err("stopped".to_owned());
         };
-        let broker = &context.state;
-        if broker.node.phase() != LifecyclePhase::Running {
-            return Err("shutting down".to_owned());
-        }
-        broker.store.writable().map_err(|e| e.to_string())?;
-        match context.group.get() {
-            Some(group) => group.ready()?,
-            None => ha::ready(broker)?,
-        }
-        let registration = broker.node.registrar.state();
-        if registration.registered() > 0 {
-            return Ok(());
-        }
-        if broker.node.settings.raw.namesrv_addr.is_empty() {
-            return Err("namesrvAddr is empty, so no client can find this broker".to_owned());
-        }
-        match registration.last_error() {
-            Some(error) => Err(format!("not registered with any name server: {error}")),
-            None => Err("not registered with any name server yet".to_owned()),
-        }
+        context.ready()
     }
 
     fn metrics(&self) -> String {

@@ -1,22 +1,24 @@
-//! Metrics with the names and labels of RocketMQ 5.x (upstream `BrokerMetricsManager`, `DefaultStoreMetricsManager`), as
-//! its Prometheus exporter prints them: with the unit at the end of the name.
+//! Metrics with the names and labels of RocketMQ 5.x (upstream `BrokerMetricsManager`,
+//! `DefaultStoreMetricsManager`), as its Prometheus exporter prints them: with the unit at the end
+//! of the name.
 //!
-//! They are made of counters that the broker has anyway, so a send does no more work for them. docs/monitoring.md lists
-//! what differs.
+//! They are made of counters that the broker has anyway, so a send does no more work for them.
+//! docs/monitoring.md lists what differs.
 
 use std::collections::BTreeMap;
 
+use broker_core::BrokerState;
+use broker_core::client::ClientChannelInfo;
+use broker_core::delay::schedule::queue_of_level;
+use broker_core::metadata::subscription::is_system_group;
+use broker_core::metadata::topic::SCHEDULE_TOPIC;
+use broker_core::node::stats::{GROUP_GET_NUMS, GROUP_GET_SIZE, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE};
 use protocol::body::ConsumeType;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::version_name;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
 use super::lag::{self, ConsumerLag};
-use crate::BrokerState;
-use crate::client::ClientChannelInfo;
-use crate::schedule::queue_of_level;
-use crate::stats::{GROUP_GET_NUMS, GROUP_GET_SIZE, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE};
-use crate::subscription::is_system_group;
-use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, SCHEDULE_TOPIC};
 
 pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     let mut limit = CardinalityLimit::new(broker);
@@ -242,7 +244,8 @@ fn consumers(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Cardinali
         "messages that consumers of a group have got, but not acknowledged",
         rows(|b| Some(b.in_flight)),
     );
-    // Groups without dead letters are there with 0. Otherwise nobody would see their first one as an increase.
+    // Groups without dead letters are there with 0. Otherwise nobody would see their first one as
+    // an increase.
     let groups = limit.cut("groups", broker.metadata.groups.names());
     let dead = groups.into_iter().map(|group| {
         let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");

@@ -1,16 +1,21 @@
 //! What Apache's broker (5.x) has left of popped messages, when ours takes over its store.
 //!
-//! Apache's broker appends a *checkpoint* for each batch that a consumer has popped, and a record for each acknowledgement.
-//! They wait as timer messages, and come into a topic of their own when the time of the batch is over. A master of ours then
-//! copies the messages that were not acknowledged to the group's retry topic, as upstream's `PopReviveService` does. The
-//! progress is stored in the same form, so Apache's broker can continue here.
+//! Apache's broker appends a *checkpoint* for each batch that a consumer has popped, and a record
+//! for each acknowledgement. They wait as timer messages, and come into a topic of their own when
+//! the time of the batch is over. A master of ours then copies the messages that were not
+//! acknowledged to the group's retry topic, as upstream's `PopReviveService` does. The progress is
+//! stored in the same form, so Apache's broker can continue here.
 //!
-//! Our broker itself writes no checkpoints, see [`crate::leases`].
+//! Our broker itself writes no checkpoints, see [`broker_core::pop`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::REVIVE_TOPIC_PREFIX;
+use broker_core::pop::PopSource;
+use broker_core::pop::queue::MAX_BATCH;
 use protocol::json;
 use protocol::message::{RecordView, property};
 use serde::Deserialize;
@@ -20,15 +25,11 @@ use super::inner::{InnerMessage, append_inner, copy_of};
 use super::leases::record_at;
 use super::revive::redelivery_topic;
 use super::worker::ServiceThread;
-use crate::BrokerState;
-use crate::leases::PopSource;
-use crate::leases::queue::MAX_BATCH;
-use crate::topic::REVIVE_TOPIC_PREFIX;
 
 /// This group's offset is the last record that is done, not the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
-/// Acknowledgements come into the topic at most this long after the end of their batch's time, in ms. Timers have a
-/// precision of a second.
+/// Acknowledgements come into the topic at most this long after the end of their batch's time, in
+/// ms. Timers have a precision of a second.
 const SLACK: i64 = 5_000;
 /// With more timer messages that were not looked at, the broker has just started.
 const MAX_UNREAD: i64 = 1_000;
@@ -65,7 +66,8 @@ struct PopCheckpoint {
     acknowledged: i32,
     #[serde(rename = "n", default)]
     count: u8,
-    /// The distances of the messages from the first one. Without them, the messages follow each other.
+    /// The distances of the messages from the first one. Without them, the messages follow each
+    /// other.
     #[serde(rename = "d", default)]
     distances: Vec<i64>,
 }
@@ -139,7 +141,8 @@ impl OpenPopCheckpoints {
         true
     }
 
-    /// Removes the batches whose time was over before `time`. Returns them with their messages that were not acknowledged.
+    /// Removes the batches whose time was over before `time`. Returns them with their messages that
+    /// were not acknowledged.
     fn take_ended(&mut self, time: i64) -> Vec<(PopCheckpointKey, Vec<i64>)> {
         let ended = self.checkpoints.extract_if(.., |_, one| one.end() < time);
         let ended: Vec<PopCheckpoint> = ended.map(|(_, checkpoint)| checkpoint).collect();
@@ -168,7 +171,8 @@ pub(super) fn finish(broker: &Arc<BrokerState>, worker: &ServiceThread) {
         return;
     };
     let now = broker.node.clock.now_ms();
-    // While timers are late, acknowledgements may be missing. Timer messages that arrive at this moment are none.
+    // While timers are late, acknowledgements may be missing. Timer messages that arrive at this
+    // moment are none.
     let (late, unread) = broker.timers.delivery_lag();
     let is_open = broker.timers.undelivered().is_some();
     let is_complete = is_open && late == 0 && unread < MAX_UNREAD;
@@ -240,8 +244,8 @@ fn finish_queue(
     Ok(())
 }
 
-/// Returns when the copies are on disk. After an error, all of them are copied again later, so it waits while the store is
-/// only busy, and leaves out what can never be stored.
+/// Returns when the copies are on disk. After an error, all of them are copied again later, so it
+/// waits while the store is only busy, and leaves out what can never be stored.
 fn copy_back(
     broker: &Arc<BrokerState>,
     ended: &[(PopCheckpointKey, Vec<i64>)],

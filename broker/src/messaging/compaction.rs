@@ -1,8 +1,9 @@
-//! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key stays, although old files of the log are
-//! deleted.
+//! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key stays, although
+//! old files of the log are deleted.
 //!
-//! Before the oldest file may go, the master appends those of its records again that are still the newest of their key.
-//! Slaves and followers get the copies with the log, like any message. They keep the file until these have arrived.
+//! Before the oldest file may go, the master appends those of its records again that are still the
+//! newest of their key. Slaves and followers get the copies with the log, like any message. They
+//! keep the file until these have arrived.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use broker_core::BrokerState;
 use parking_lot::{Condvar, Mutex};
 use protocol::message::{RecordView, property};
 use store::{
@@ -18,7 +20,6 @@ use store::{
 
 use super::properties::{remove_properties, tags_code};
 use super::worker::ServiceThread;
-use crate::BrokerState;
 
 /// Limits for records that are copied together: number and bytes.
 const BATCH_RECORDS: usize = 256;
@@ -30,12 +31,12 @@ const TRIES: usize = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Limit of the time that a sync of the log may take.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// While less of the disk is used, a quarter of the log is prepared for deletion at once, because that reads the compacted
-/// topics less often.
+/// While less of the disk is used, a quarter of the log is prepared for deletion at once, because
+/// that reads the compacted topics less often.
 const LOW_DISK_USAGE: f64 = 0.7;
 
-/// If the newest records of compacted topics alone fill a disk, they would be copied without end. So there is a pause of
-/// this length after the whole log was copied for little gain.
+/// If the newest records of compacted topics alone fill a disk, they would be copied without end.
+/// So there is a pause of this length after the whole log was copied for little gain.
 const PAUSE_IF_FULL: Duration = Duration::from_mins(10);
 
 /// Why a file of the log must stay for now.
@@ -63,7 +64,8 @@ enum CompactionError {
 #[derive(Clone, Copy, Debug, Default)]
 struct ReleasedLogRange {
     below: u64,
-    /// `Store::truncation_count` at that time. If visible records were cut off later, newer records of some keys may be gone.
+    /// `Store::truncation_count` at that time. If visible records were cut off later, newer records
+    /// of some keys may be gone.
     cuts: u64,
 }
 
@@ -76,8 +78,8 @@ struct CompactionYield {
 }
 
 impl CompactionYield {
-    /// Notes that so many bytes can be deleted after so many were copied. If that was more than three quarters of a whole
-    /// log, there is a pause.
+    /// Notes that so many bytes can be deleted after so many were copied. If that was more than
+    /// three quarters of a whole log, there is a pause.
     fn note(&mut self, deletable: u64, copied: u64, log: u64, now: Duration) {
         self.deletable += deletable;
         self.copied += copied;
@@ -137,8 +139,9 @@ impl CompactionService {
         });
     }
 
-    /// Whether this part of the log holds no record that a compacted topic must keep. If that is not known yet, the
-    /// thread begins to find out, and asks for the deletion again when it is done.
+    /// Whether this part of the log holds no record that a compacted topic must keep. If that is
+    /// not known yet, the thread begins to find out, and asks for the deletion again when it is
+    /// done.
     pub(crate) fn can_release(&self, log: &Range<u64>) -> bool {
         let table = self.state.metadata.topics.table();
         if !table.iter().any(|topic| topic.is_compacted) {
@@ -188,8 +191,8 @@ impl CompactionService {
         }
     }
 
-    /// Makes sure that each key with a record below the result has a newer one behind it, or is deleted. `wanted` is the
-    /// least result.
+    /// Makes sure that each key with a record below the result has a newer one behind it, or is
+    /// deleted. `wanted` is the least result.
     fn release(&self, wanted: u64) -> Result<ReleasedLogRange, CompactionError> {
         let BrokerState {
             store,
@@ -246,7 +249,8 @@ impl CompactionService {
                 .map_err(|error| self.failure(error))?;
             loop {
                 let is_master = self.state.node.is_master();
-                // Appends are compared with the list since it exists. Earlier ones must be visible first.
+                // Appends are compared with the list since it exists. Earlier ones must be visible
+                // first.
                 if is_master && !self.state.wait_written(store.appended(), era) {
                     return Err(CompactionError::InDoubt);
                 }

@@ -1,29 +1,31 @@
 //! One write for the sends of many connections.
 //!
-//! With many connections and one request in flight on each, every read from a socket returns one message. Writing each
-//! message separately would cost a `pwrite`, a dispatch and several locks for each. Instead a worker thread collects
-//! the messages of all connections that it serves. This is its *turn*. The turn ends when the thread has nothing else
-//! to do, or at the limits below; tokio calls a hook right before it parks a worker ([`install`]). Then one call writes
-//! all messages, and this thread sends their responses. A single message is written at once, because its thread is about
-//! to sleep anyway.
+//! With many connections and one request in flight on each, every read from a socket returns one
+//! message. Writing each message separately would cost a `pwrite`, a dispatch and several locks for
+//! each. Instead a worker thread collects the messages of all connections that it serves. This is
+//! its *turn*. The turn ends when the thread has nothing else to do, or at the limits below; tokio
+//! calls a hook right before it parks a worker ([`install`]). Then one call writes all messages,
+//! and this thread sends their responses. A single message is written at once, because its thread
+//! is about to sleep anyway.
 //!
-//! Threads without the hook (tests, other runtimes) have no turns; there each read is written directly.
+//! Threads without the hook (tests, other runtimes) have no turns; there each read is written
+//! directly.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
+use broker_core::BrokerState;
+use broker_core::ack::PendingAck;
 use bytes::BytesMut;
 use remoting::Connection;
 use store::Watermarks;
 
-use crate::BrokerState;
-use crate::ack::PendingAck;
-
 /// Limit of socket reads in one turn, so that a thread that always has work still ends its turns.
 const MAX_READS: usize = 64;
-/// Limit of message bytes in one turn, so that they are still in the CPU cache when they are written.
+/// Limit of message bytes in one turn, so that they are still in the CPU cache when they are
+/// written.
 const MAX_BYTES: usize = 128 * 1024;
 
 /// Sends the responses right after a write. Answers whose position is not reached yet have to wait.
@@ -75,8 +77,8 @@ impl<'a> AckWriter<'a> {
         }
     }
 
-    /// If the store failed after the watermarks were read, nobody would send the responses that were just queued. So they
-    /// are answered with the error here.
+    /// If the store failed after the watermarks were read, nobody would send the responses that
+    /// were just queued. So they are answered with the error here.
     pub fn end(self) {
         if self.queued
             && let Some(reason) = self.broker.store.poisoned()
@@ -118,8 +120,8 @@ pub fn is_worker() -> bool {
     TELLS.get()
 }
 
-/// Keeps the messages and answers of one socket read for the end of this thread's turn. Returns false if this thread
-/// has no turns; then the caller must write the log.
+/// Keeps the messages and answers of one socket read for the end of this thread's turn. Returns
+/// false if this thread has no turns; then the caller must write the log.
 pub fn enqueue(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -153,8 +155,9 @@ pub fn enqueue(
     true
 }
 
-/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that waits for a response itself: if
-/// the thread went to sleep, it would have to wake another one for this task.
+/// Lets the other tasks of this thread add their messages, and then ends its turn. For a task that
+/// waits for a response itself: if the thread went to sleep, it would have to wake another one for
+/// this task.
 pub async fn finish() {
     if TURN.with_borrow(|turn| turn.broker.is_some()) {
         tokio::task::yield_now().await;

@@ -1,12 +1,18 @@
-//! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half queue, and moves to
-//! TRANS_CHECK_MAX_TIME_TOPIC.
+//! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
+//! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
 //!
-//! Each is appended together with the op message that finishes the half message, so that the log never contains only
-//! one of them.
+//! Each is appended together with the op message that finishes the half message, so that the log
+//! never contains only one of them.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use broker_core::BrokerState;
+use broker_core::ack::AckLevel;
+use broker_core::metadata::topic::{
+    TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic,
+};
+use broker_core::transaction::{FinishHalfOutcome, HalfMessageState};
 use protocol::message::{RecordView, property, sys_flag};
 use protocol::response_code;
 use smallvec::SmallVec;
@@ -16,11 +22,7 @@ use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic, sy
 use super::properties::scan;
 use super::put::MessageAppender;
 use super::transactions::{HalfMessage, TransactionDecision, op_properties};
-use crate::BrokerState;
-use crate::ack::AckLevel;
-use crate::half_messages::{FinishHalfOutcome, HalfMessageState};
 use crate::request_error::RequestError;
-use crate::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic};
 
 /// A commit or rollback that was appended but is not written yet.
 pub(crate) struct EndedTransaction {
@@ -103,8 +105,9 @@ impl MessageAppender<'_> {
         Ok(self.ended(seen.no_wait, appended.end))
     }
 
-    /// The response waits until the decision is as durable as a normal message. Its code never reports a missing slave:
-    /// for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is not the master.
+    /// The response waits until the decision is as durable as a normal message. Its code never
+    /// reports a missing slave: for END_TRANSACTION, SLAVE_NOT_AVAILABLE means that the broker is
+    /// not the master.
     fn ended(&self, no_wait: bool, end: u64) -> EndedTransaction {
         let (level, _) = self.level(no_wait, end);
         EndedTransaction { end, level }
@@ -118,17 +121,18 @@ fn count(counter: &AtomicU64) {
 /// Where an open half message is copied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HalfMessageMove {
-    /// To the end of the half queue, because its producer is asked. Contains how many times, including this one.
+    /// To the end of the half queue, because its producer is asked. Contains how many times,
+    /// including this one.
     Check(i32),
-    /// To the end of the half queue, without asking. Needed if the message would soon be deleted with the oldest log
-    /// files, or if it keeps the committed offsets from moving.
+    /// To the end of the half queue, without asking. Needed if the message would soon be deleted
+    /// with the oldest log files, or if it keeps the committed offsets from moving.
     Forward,
     /// To TRANS_CHECK_MAX_TIME_TOPIC.
     GiveUp,
 }
 
-/// Appends copies of half messages at their new places, with op messages for the old ones. The result starts with one
-/// record for each copy.
+/// Appends copies of half messages at their new places, with op messages for the old ones. The
+/// result starts with one record for each copy.
 pub(super) fn move_half_messages(
     broker: &BrokerState,
     moves: &[(HalfMessage<'_>, HalfMessageMove)],
@@ -176,8 +180,8 @@ fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
     }
 }
 
-/// Puts a half message back to the end of the half queue, as if it had never been checked (RESUME_CHECK_HALF_MESSAGE).
-/// It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
+/// Puts a half message back to the end of the half queue, as if it had never been checked
+/// (RESUME_CHECK_HALF_MESSAGE). It usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
 pub(crate) fn resume(
     broker: &BrokerState,
     record: RecordView<'_>,
@@ -195,7 +199,8 @@ pub(crate) fn resume(
         half.offset.own = half.offset.origin;
     }
     let end = broker.store.max_offset(TRANS_HALF_TOPIC, 0);
-    // Finish the old half message first. Otherwise the producer could commit both it and the new copy.
+    // Finish the old half message first. Otherwise the producer could commit both it and the new
+    // copy.
     let undo = if is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
@@ -231,7 +236,8 @@ pub(crate) fn resume(
     })
 }
 
-/// The op messages for one half message. There is one for each offset, because 4.9 reads only one offset from each.
+/// The op messages for one half message. There is one for each offset, because 4.9 reads only one
+/// offset from each.
 struct OpMessages {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
@@ -242,7 +248,8 @@ impl OpMessages {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.own.to_string());
         if half.offset.origin != half.offset.own {
-            // Also finish the original message, so that a late response for it is recognized after a restart.
+            // Also finish the original message, so that a late response for it is recognized after
+            // a restart.
             bodies.push(half.offset.origin.to_string());
         }
         Self {
@@ -251,8 +258,8 @@ impl OpMessages {
         }
     }
 
-    /// Op message for a half message that was copied. It names only the last copy, so that a late response for the
-    /// original still counts.
+    /// Op message for a half message that was copied. It names only the last copy, so that a late
+    /// response for the original still counts.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);

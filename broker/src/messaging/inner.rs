@@ -1,10 +1,12 @@
-//! Messages that the broker stores itself, for example messages that consumers returned, delayed messages that are due,
-//! and the results of transactions.
+//! Messages that the broker stores itself, for example messages that consumers returned, delayed
+//! messages that are due, and the results of transactions.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
 use protocol::message::{RecordView, set_property};
 use smallvec::SmallVec;
 use store::{
@@ -14,14 +16,12 @@ use store::{
 
 use super::properties::{scan, tags_code};
 use super::timers::{TimerRules, out_ms, set_target};
-use crate::BrokerState;
-use crate::topic::{SCHEDULE_TOPIC, Topic, perm};
 
 /// A message that the broker stores itself, with all its properties.
 #[derive(Clone, Copy)]
 pub(crate) struct InnerMessage<'a> {
-    /// Target topic. With a delay level above 0, the message goes to the schedule topic first, and with a delivery time
-    /// to the timer topic.
+    /// Target topic. With a delay level above 0, the message goes to the schedule topic first, and
+    /// with a delivery time to the timer topic.
     pub topic: &'a Topic,
     /// Target queue.
     pub queue_id: i32,
@@ -87,7 +87,8 @@ pub(super) fn of_broker<'a>(
     }
 }
 
-/// Stores the message and waits until it is written. Blocks, so call it only from a thread that may block.
+/// Stores the message and waits until it is written. Blocks, so call it only from a thread that may
+/// block.
 pub(crate) fn put_message(
     broker: &BrokerState,
     message: &InnerMessage<'_>,
@@ -163,7 +164,8 @@ fn place<'a>(
         (queue, TagsCode::DelayMs(levels.delay_ms(level)))
     } else {
         let tags = TagsCode::Hash(tags_code(&message.properties[seen.tags]));
-        // The broker's own copies of a half message do not wait: the message will, after its commit.
+        // The broker's own copies of a half message do not wait: the message will, after its
+        // commit.
         let may_wait = broker.timers.settings().enabled && message.topic.may_be_sent_to;
         let slot = if seen.timer && may_wait {
             let rules = TimerRules::new(broker, &broker.node.config());
@@ -202,7 +204,8 @@ pub(super) fn append(
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {
         Err(PutError::Busy(_)) => {
-            // The buffer may be full of messages of this same socket read. Write them and try once more.
+            // The buffer may be full of messages of this same socket read. Write them and try once
+            // more.
             store.drive();
             store.append_with(priority, messages)
         }
@@ -225,7 +228,8 @@ pub(super) fn own_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, 
     let made = topics.create_for_group(name, 1, perm::READ | perm::WRITE, false);
     let topic = made.map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
     if !broker.metadata.agreement.is_shared() {
-        // Save the topic now. Otherwise, after a crash, the broker would have messages of an unknown topic.
+        // Save the topic now. Otherwise, after a crash, the broker would have messages of an
+        // unknown topic.
         broker.metadata.saver.flush();
     }
     Ok(topic)

@@ -1,9 +1,14 @@
-//! Acknowledges popped messages and changes how long they are on lease (upstream `AckMessageProcessor`,
-//! `ChangeInvisibleTimeProcessor`).
+//! Acknowledges popped messages and changes how long they are on lease (upstream
+//! `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`).
 //!
-//! A change counts in memory at once. The caller collects the changes of several requests and stores them in one record
-//! before it answers.
+//! A change counts in memory at once. The caller collects the changes of several requests and
+//! stores them in one record before it answers.
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::LEASE_TOPIC;
+use broker_core::pop::queue::{LeaseChange, PopBatchId, QueueLeases};
+use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::{PopQueueId, PopSource};
 use bytes::Bytes;
 use protocol::message::RecordView;
 use protocol::response_code;
@@ -11,12 +16,7 @@ use store::{AppendResult, PutError};
 
 use super::inner::own_topic;
 use super::pop::append_leases;
-use crate::BrokerState;
-use crate::leases::queue::{LeaseChange, PopBatchId, QueueLeases};
-use crate::leases::record::LeaseRecordWriter;
-use crate::leases::{PopQueueId, PopSource};
 use crate::request_error::RequestError;
-use crate::topic::LEASE_TOPIC;
 
 /// A message that a consumer has popped.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,8 @@ pub(crate) struct LeasedMessageRef<'a> {
     pub(crate) offset: i64,
 }
 
-/// Ends the lease of a message that was consumed. Returns false if the message is not on lease with this handle.
+/// Ends the lease of a message that was consumed. Returns false if the message is not on lease with
+/// this handle.
 pub(crate) fn acknowledge(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
@@ -59,8 +60,8 @@ pub(crate) fn acknowledge(
     true
 }
 
-/// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not on lease with this
-/// handle.
+/// Puts a message on lease for this time from now on. Returns its new batch, or `None` if it is not
+/// on lease with this handle.
 pub(crate) fn extend(
     broker: &BrokerState,
     claim: &LeasedMessageRef<'_>,
@@ -109,7 +110,8 @@ fn is(
         .is_some_and(so)
 }
 
-/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid. Returns false if nothing is left.
+/// Puts what is left of a batch on lease for this time from now on. Its handles stay valid. Returns
+/// false if nothing is left.
 pub(crate) fn renew(
     broker: &BrokerState,
     group: &str,
@@ -158,8 +160,8 @@ pub(super) fn restart(
     }
 }
 
-/// The offset of a queue was reset by a request. Without this, the old leases would come back after a restart, if no
-/// consumer pops before.
+/// The offset of a queue was reset by a request. Without this, the old leases would come back after
+/// a restart, if no consumer pops before.
 pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i32, next: i64) {
     let Some(consumption) = broker.leases.find(group, topic) else {
         return;
@@ -203,7 +205,8 @@ pub(super) fn commit(
     offsets.advance(group, &stored, id.id, leases.committable_offset());
 }
 
-/// Appends the collected changes. The caller must write the log. Returns `None` if there are no changes.
+/// Appends the collected changes. The caller must write the log. Returns `None` if there are no
+/// changes.
 pub(crate) fn store(
     broker: &BrokerState,
     writer: &mut LeaseRecordWriter,

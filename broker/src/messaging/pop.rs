@@ -1,13 +1,22 @@
-//! Hands out messages to consumers that pop (upstream `PopMessageProcessor`). What a lease is, and where leases are stored,
-//! is explained in [`crate::leases`].
+//! Hands out messages to consumers that pop (upstream `PopMessageProcessor`). What a lease is, and
+//! where leases are stored, is explained in [`broker_core::pop`].
 //!
-//! An [`attempt`] reads only from memory. If it needs the disk, [`pop`] continues with [`attempt_with_disk`] on a thread
-//! that may block.
+//! An [`attempt`] reads only from memory. If it needs the disk, [`pop`] continues with
+//! [`attempt_with_disk`] on a thread that may block.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broker_core::BrokerState;
+use broker_core::filter::SubscriptionFilter;
+use broker_core::longpolling::{PopInterest, SuspendedPopGuard};
+use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
+use broker_core::pop::queue::{
+    LeaseChange, MAX_BATCH, OrderedBatchInfo, OrderedPopDecision, PopBatchId, QueueLeases,
+};
+use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::{GroupTopicLeases, LeaseQueues, PopQueueId, PopSource};
 use bytes::BytesMut;
 use protocol::message::records;
 use smallvec::SmallVec;
@@ -21,23 +30,15 @@ use super::inner::{append, own_topic, queue_of};
 use super::leases;
 use super::put::busy;
 use super::revive::PopRedelivery;
-use crate::BrokerState;
-use crate::filter::SubscriptionFilter;
-use crate::leases::queue::{
-    LeaseChange, MAX_BATCH, OrderedBatchInfo, OrderedPopDecision, PopBatchId, QueueLeases,
-};
-use crate::leases::record::LeaseRecordWriter;
-use crate::leases::{GroupTopicLeases, LeaseQueues, PopQueueId, PopSource};
-use crate::longpolling::{PopInterest, SuspendedPopGuard};
 use crate::request_error::RequestError;
-use crate::topic::{LEASE_TOPIC, Topic};
 
 /// Most bytes of messages in one answer. A single message may be longer.
 const MAX_BYTES: usize = 1 << 20;
-/// A pop looks for messages for at least this time, also if its consumer does not wait for new ones.
+/// A pop looks for messages for at least this time, also if its consumer does not wait for new
+/// ones.
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// One in so many pops begins with the messages that are handed out again; the others read them last (upstream
-/// `popFromRetryProbability` 20).
+/// One in so many pops begins with the messages that are handed out again; the others read them
+/// last (upstream `popFromRetryProbability` 20).
 const RETRIES_FIRST: u32 = 5;
 /// A message that could not be sent to its consumer is free after this time.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -54,7 +55,8 @@ pub(crate) struct PopJob {
     pub(crate) filter: SubscriptionFilter,
     /// Where a group begins that is new: at the last message, or at the first.
     pub(crate) from_last: bool,
-    /// Set if the group consumes in order. The text identifies this attempt of the consumer, and may be empty.
+    /// Set if the group consumes in order. The text identifies this attempt of the consumer, and
+    /// may be empty.
     pub(crate) attempt: Option<Box<str>>,
     /// The connection of the consumer, or 0.
     pub(crate) connection: u64,
@@ -141,7 +143,8 @@ pub(crate) async fn pop(
                 continue;
             }
         }
-        // After the deadline there is one more attempt, because a message may have arrived at the same moment.
+        // After the deadline there is one more attempt, because a message may have arrived at the
+        // same moment.
         let woken = tokio::time::timeout_at(deadline.into(), waiting.woken()).await;
         is_last = woken.is_err();
         waiting.consume_wakeup();
@@ -247,8 +250,8 @@ pub(crate) fn attempt(broker: &Arc<BrokerState>, job: &PopJob) -> PopAttempt {
     hand.finish(&consumption, &mut book, &lease_topic)
 }
 
-/// Whether this pop begins with the highest queue, which has the messages with the highest priority. `priority.factor` of the group
-/// is the share of such pops in percent.
+/// Whether this pop begins with the highest queue, which has the messages with the highest
+/// priority. `priority.factor` of the group is the share of such pops in percent.
 fn reads_by_priority(broker: &BrokerState, job: &PopJob, turn: u32) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &job.topic.config.attributes;
@@ -306,8 +309,8 @@ impl Drop for QueueReadGuard<'_> {
     }
 }
 
-/// Looks for messages in one queue, also on disk, and hands them out. It never returns [`PopAttempt::Nothing`] for a queue
-/// without messages, because there are other queues. Blocks.
+/// Looks for messages in one queue, also on disk, and hands them out. It never returns
+/// [`PopAttempt::Nothing`] for a queue without messages, because there are other queues. Blocks.
 fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueueId) -> PopAttempt {
     let is_new = broker.metadata.topics.get(LEASE_TOPIC).is_none();
     let lease_topic = match own_topic(broker, LEASE_TOPIC) {
@@ -433,7 +436,8 @@ fn attempt_with_disk(broker: &Arc<BrokerState>, job: &PopJob, queue_id: PopQueue
     }
 }
 
-/// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read from disk.
+/// Where a group begins that has never read from this queue (upstream `getInitOffset`). May read
+/// from disk.
 fn first_offset(broker: &BrokerState, job: &PopJob, id: PopQueueId, queue: &ConsumeQueue) -> i64 {
     let (min, max) = (queue.min_offset(), queue.max_offset());
     if min >= max || id.source != PopSource::Topic || !job.from_last {
@@ -512,8 +516,8 @@ impl<'a> PopCollector<'a> {
         }
     }
 
-    /// The leases of a queue, after a reset and after commits of other consumers. Returns `None` if the group has never read
-    /// from the queue and the disk is needed to decide where it begins.
+    /// The leases of a queue, after a reset and after commits of other consumers. Returns `None` if
+    /// the group has never read from the queue and the disk is needed to decide where it begins.
     fn position<'b>(
         &mut self,
         book: &'b mut LeaseQueues,
@@ -778,7 +782,8 @@ pub(super) fn append_leases(
     append(&broker.store, AppendPriority::Essential, &[message])
 }
 
-/// Whether the group would find a message now. In an ordered queue, no other consumer may have messages.
+/// Whether the group would find a message now. In an ordered queue, no other consumer may have
+/// messages.
 fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
     let known = broker.leases.find(&job.group, job.topic.name());
     let book = known.as_ref().and_then(|consumption| consumption.lock());
@@ -814,7 +819,8 @@ fn has_message(broker: &Arc<BrokerState>, job: &PopJob) -> bool {
         })
 }
 
-/// Waits until the group would find a message. Returns whether it would, and whether too many consumers are waiting.
+/// Waits until the group would find a message. Returns whether it would, and whether too many
+/// consumers are waiting.
 pub(crate) async fn wait_for_message(
     broker: &Arc<BrokerState>,
     job: &PopJob,
@@ -832,11 +838,13 @@ pub(crate) async fn wait_for_message(
         if woken.is_err() {
             return (has_message(broker, job), false);
         }
-        // The wake-up is passed on when `waiting` is dropped, because this request takes no message.
+        // The wake-up is passed on when `waiting` is dropped, because this request takes no
+        // message.
     }
 }
 
-/// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones. Blocks.
+/// Reads messages without a lease, for PEEK_MESSAGE. Returns them and the number of further ones.
+/// Blocks.
 pub(crate) fn peek(broker: &Arc<BrokerState>, job: &PopJob) -> (BytesMut, i64) {
     let known = broker.leases.find(&job.group, job.topic.name());
     let mut hand = PopCollector::new(broker, job);

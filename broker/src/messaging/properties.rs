@@ -28,7 +28,8 @@ pub(super) struct ScannedProperties {
     pub(super) owned_by_broker: bool,
 }
 
-/// What was seen in the last messages of a connection. A producer repeats its properties, but for a few values.
+/// What was seen in the last messages of a connection. A producer repeats its properties, but for a
+/// few values.
 #[derive(Debug, Default)]
 pub(super) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
 
@@ -52,7 +53,8 @@ impl PropertyScanCache {
     }
 }
 
-/// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places alone, see [`PropertyScanCache`].
+/// Looks at the properties. What it says of UNIQ_KEY, KEYS and TAGS must follow from their places
+/// alone, see [`PropertyScanCache`].
 pub(super) fn scan(bytes: &[u8]) -> ScannedProperties {
     let mut seen = ScannedProperties::default();
     let mut at = 0;

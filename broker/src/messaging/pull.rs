@@ -1,26 +1,24 @@
 //! Serves a pull after its checks: reads messages, waits for new ones, answers.
 //!
-//! Messages in memory are read on the connection's task. Reads from disk run on a limited number of blocking threads.
+//! Messages in memory are read on the connection's task. Reads from disk run on a limited number of
+//! blocking threads.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broker_core::BrokerState;
+use broker_core::cold_reads::ColdReadLimits;
+use broker_core::longpolling::{PullJob, SuspendedPull};
+use broker_core::metadata::subscription::is_system_group;
+use broker_core::node::role::ReplicaRole;
 use bytes::BytesMut;
+use config::broker::BrokerConfig;
+use protocol::constants::MASTER_ID;
 use protocol::pull::{PullResponse, encode_pull_response};
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
 use store::{GetMessageOutcome, GetMessageResult, GetMessageStatus};
-
-use crate::BrokerState;
-use crate::cold_reads::ColdReadLimits;
-use crate::config::BrokerConfig;
-use crate::longpolling::{PullJob, SuspendedPull};
-use crate::role::ReplicaRole;
-use crate::subscription::is_system_group;
-
-/// Broker id of a master.
-const MASTER_ID: i64 = 0;
 
 /// How long the pull of a group waits that has read too much from the old part of the log.
 const COLD_PAUSE: Duration = Duration::from_secs(1);
@@ -44,7 +42,8 @@ struct PullHeaderBuffer {
     rest: usize,
 }
 
-/// Digits of the request number and of the next, lowest and highest offset in the header of a response.
+/// Digits of the request number and of the next, lowest and highest offset in the header of a
+/// response.
 fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
     let width = |number: i64| {
         let sign = usize::from(number < 0);
@@ -54,8 +53,9 @@ fn digits(opaque: i32, offsets: [i64; 3]) -> usize {
     width(opaque.into()) + offsets.map(width).iter().sum::<usize>()
 }
 
-/// A response whose records are copied to their place before its header is known. The room in front of them is as long as a
-/// header like the last one would be, if the pull gets all messages that it asks for. That is nearly always right.
+/// A response whose records are copied to their place before its header is known. The room in front
+/// of them is as long as a header like the last one would be, if the pull gets all messages that it
+/// asks for. That is nearly always right.
 struct PullResponseDraft<'o> {
     out: &'o mut BytesMut,
     start: usize,
@@ -110,8 +110,8 @@ impl<'o> PullResponseDraft<'o> {
     }
 }
 
-/// Answers a pull now if possible. Otherwise the response follows when messages arrive, when the waiting time ends, or
-/// when the messages are read from disk.
+/// Answers a pull now if possible. Otherwise the response follows when messages arrive, when the
+/// waiting time ends, or when the messages are read from disk.
 pub(crate) fn serve(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -124,8 +124,8 @@ pub(crate) fn serve(
         PullAttempt::Wait(job) => {
             let wait = job.suspend.unwrap_or_default();
             if let Some(job) = broker.held.hold(connection, job, Instant::now() + wait) {
-                // The pull was not kept, because a message arrived meanwhile or the connection is closed. Try once
-                // more, without waiting.
+                // The pull was not kept, because a message arrived meanwhile or the connection is
+                // closed. Try once more, without waiting.
                 if let PullAttempt::Cold(job) = run(broker, job, out, false) {
                     read_cold(broker, connection, job);
                 }
@@ -173,7 +173,8 @@ pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
     }
 }
 
-/// Whether this pull asks for an old message, and its group has read too many of them. May read from disk.
+/// Whether this pull asks for an old message, and its group has read too many of them. May read
+/// from disk.
 fn exceeds_cold_read_limit(broker: &BrokerState, job: &PullJob) -> bool {
     let config = broker.node.config();
     let now = broker.node.clock.monotonic();
@@ -185,8 +186,8 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &PullJob) -> bool {
         && broker.is_in_memory(job.topic.name(), job.queue.queue_id(), job.offset) == Some(false)
 }
 
-/// Slows down a group that has read too much. A push consumer is told to try again later. A pull consumer may not do
-/// that, so its pull waits and then gets one message.
+/// Slows down a group that has read too much. A push consumer is told to try again later. A pull
+/// consumer may not do that, so its pull waits and then gets one message.
 fn throttle(broker: &Arc<BrokerState>, connection: &Arc<Connection>, mut job: PullJob) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
@@ -312,8 +313,9 @@ fn run(broker: &Arc<BrokerState>, job: PullJob, out: &mut BytesMut, may_wait: bo
     PullAttempt::Answered
 }
 
-/// Whether the consumer was running while this master lost messages that it had read. Upstream sends it to the end of the
-/// queue, past the messages that came since (`DefaultMessageStore.getMessage`).
+/// Whether the consumer was running while this master lost messages that it had read. Upstream
+/// sends it to the end of the queue, past the messages that came since
+/// (`DefaultMessageStore.getMessage`).
 fn outlived_log(job: &PullJob, result: &GetMessageResult) -> bool {
     job.outlived_log && result.status == GetMessageStatus::OffsetOverflowBadly
 }
@@ -382,11 +384,13 @@ fn verdict(broker: &BrokerState, job: &PullJob, result: &GetMessageResult) -> Pu
 
 /// Adapts a response for a slave.
 ///
-/// While the master is reachable, consumers that are not far behind should read from it, so the response names the master
-/// as the next broker. If the slave has no messages for the consumer, the consumer retries there at once.
+/// While the master is reachable, consumers that are not far behind should read from it, so the
+/// response names the master as the next broker. If the slave has no messages for the consumer, the
+/// consumer retries there at once.
 ///
-/// Only the master knows whether an offset is outside the queue: a slave may be behind, and its copy may start later.
-/// So the slave does not correct offsets, unless `checks` is set (upstream `nextOffsetCorrection`).
+/// Only the master knows whether an offset is outside the queue: a slave may be behind, and its
+/// copy may start later. So the slave does not correct offsets, unless `checks` is set (upstream
+/// `nextOffsetCorrection`).
 fn on_a_slave(
     verdict: PullResponseFields,
     result: &GetMessageResult,
@@ -418,7 +422,8 @@ fn on_a_slave(
             ..verdict
         };
     }
-    // The slave may receive the missing messages later, so the pull waits as it does at the end of a queue.
+    // The slave may receive the missing messages later, so the pull waits as it does at the end of
+    // a queue.
     let waits = outside && !checks && result.status != GetMessageStatus::OffsetTooSmall;
     PullResponseFields {
         code: if waits {

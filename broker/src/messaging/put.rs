@@ -1,14 +1,24 @@
-//! Stores the messages of producers: the checks of upstream `SendMessageProcessor`, the properties that the broker
-//! adds, delay levels, retry and dead-letter topics. This file knows nothing of frames; its results are data.
+//! Stores the messages of producers: the checks of upstream `SendMessageProcessor`, the properties
+//! that the broker adds, delay levels, retry and dead-letter topics. This file knows nothing of
+//! frames; its results are data.
 //!
-//! A message is only appended to the log's memory here. The caller writes it together with the others of the same turn
-//! ([`super::turn`]).
+//! A message is only appended to the log's memory here. The caller writes it together with the
+//! others of the same turn ([`super::turn`]).
 
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::ack::AckLevel;
+use broker_core::metadata::topic::{
+    AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
+    perm,
+};
+use broker_core::metadata::{committer, topic};
+use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
 use protocol::body::SubscriptionGroupConfig;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{batch_messages, push_property, set_property};
 use protocol::response_code;
 use protocol::send::SendHeader;
@@ -24,21 +34,14 @@ use super::timers::{
     KEPT_PROPERTY_BYTES, RecallHandle, TIMER_PROPERTIES, TimerRules, out_ms, set_target,
 };
 use super::transactions;
-use crate::BrokerState;
-use crate::ack::AckLevel;
-use crate::committer;
-use crate::config::{BrokerConfig, BrokerRole, FlushDiskType};
 use crate::request_error::RequestError;
-use crate::topic::{
-    self, AutoCreateTopicParams, DLQ_GROUP_TOPIC_PREFIX, MAX_TOPIC_BYTES, RETRY_GROUP_TOPIC_PREFIX,
-    SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable, perm,
-};
 
 /// Upstream's limit: the length field is a signed 16-bit integer.
 const MAX_PROPERTIES_BYTES: usize = 32_767;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
-/// Most messages in one batch. Without a limit, one frame with empty messages could create a million records.
+/// Most messages in one batch. Without a limit, one frame with empty messages could create a
+/// million records.
 const MAX_BATCH_MESSAGES: usize = 65_536;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
@@ -173,7 +176,8 @@ impl<'a> MessageAppender<'a> {
         if sent.body.len() > usize::try_from(self.config.max_message_size).unwrap_or(0) {
             return Err(self.illegal());
         }
-        // The 4.x consumers for Java fail with such a message, and lose those beside it. In a compacted topic it deletes a key.
+        // The 4.x consumers for Java fail with such a message, and lose those beside it. In a
+        // compacted topic it deletes a key.
         if sent.body.is_empty() && !topic.is_compacted {
             return Err(RequestError::new(
                 response_code::MESSAGE_ILLEGAL,
@@ -224,7 +228,8 @@ impl<'a> MessageAppender<'a> {
             seen.delay.min(self.broker.schedule.levels().max())
         };
         let slot = if seen.timer && delay_level <= 0 {
-            // A half message waits for its time after its commit, but a time that cannot be kept is refused at once.
+            // A half message waits for its time after its commit, but a time that cannot be kept is
+            // refused at once.
             self.timer_slot(properties)?.filter(|_| !half)
         } else {
             None
@@ -301,7 +306,8 @@ impl<'a> MessageAppender<'a> {
             queue: queue_of(self.broker, stored_under, stored_queue)
                 .map_err(|e| self.map_put_error(&e))?,
             flag: header.flag,
-            // Clear the transaction bits, as upstream does. With them, the half message would not enter any queue.
+            // Clear the transaction bits, as upstream does. With them, the half message would not
+            // enter any queue.
             sys_flag: header.sys_flag & !TRANSACTION_BITS,
             born_timestamp: header.born_timestamp,
             born_host: sent.born_host,
@@ -504,7 +510,8 @@ impl<'a> MessageAppender<'a> {
     /// How durable the message must be before its response, and the response code of that answer.
     pub(crate) fn level(&self, no_wait: bool, end: u64) -> (AckLevel, i32) {
         if self.broker.node.settings.dledger.is_some() {
-            // In a dledger group, `Confirmed` means committed: stored as durably as the group promises.
+            // In a dledger group, `Confirmed` means committed: stored as durably as the group
+            // promises.
             return (AckLevel::Confirmed, response_code::SUCCESS);
         }
         let flushed = self.config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
@@ -516,8 +523,8 @@ impl<'a> MessageAppender<'a> {
         if self.config.broker_role != BrokerRole::SyncMaster || no_wait {
             return (local, response_code::SUCCESS);
         }
-        // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored without waiting, and the
-        // answer says so.
+        // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
+        // without waiting, and the answer says so.
         if !self.broker.replicas.may_wait(self.config, end) {
             return (local, response_code::SLAVE_NOT_AVAILABLE);
         }
@@ -631,8 +638,8 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// Whether a message that is marked as part of a transaction is a half message. Clients before 4.6.1 keep the mark
-    /// on messages that they send to a retry topic.
+    /// Whether a message that is marked as part of a transaction is a half message. Clients before
+    /// 4.6.1 keep the mark on messages that they send to a retry topic.
     #[cold]
     fn is_half_message(
         &self,

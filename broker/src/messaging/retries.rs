@@ -1,23 +1,24 @@
-//! Messages that a consumer did not handle: their properties in the retry topic, and their way from one retry topic to
-//! another when a group changes between pulls and pops.
+//! Messages that a consumer did not handle: their properties in the retry topic, and their way from
+//! one retry topic to another when a group changes between pulls and pops.
 //!
-//! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a retry topic for each
-//! topic ([`PopSource::Retry`]). A consumer that pulls reads only the first, one that pops only the second. Without this, a
-//! group that changes would leave messages behind.
+//! Messages that were pulled are retried through `%RETRY%<group>`, those that were popped through a
+//! retry topic for each topic ([`PopSource::Retry`]). A consumer that pulls reads only the first,
+//! one that pops only the second. Without this, a group that changes would leave messages behind.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
+use broker_core::pop::{GroupTopicLeases, PopQueueId, PopSource};
+use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageIdBuffer, RecordView, find_property, property, set_property};
 use store::PutError;
 
 use super::inner::{append_inner, copy_of, own_topic};
 use super::leases::record_at;
-use crate::BrokerState;
-use crate::leases::{GroupTopicLeases, PopQueueId, PopSource};
-use crate::state::BrokerMetadata;
-use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, Topic};
 
 /// A group that has not asked for messages of a topic with pops for this long does not pop them.
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +84,8 @@ pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -
         .collect()
 }
 
-/// Moves retries of groups that have changed between pulls and pops. `since` is when this broker became master.
+/// Moves retries of groups that have changed between pulls and pops. `since` is when this broker
+/// became master.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
     let now = broker.node.clock.monotonic();
     let pops = |consumption: &GroupTopicLeases| {
@@ -114,7 +116,8 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, since: Duration) {
             }
             for source in [PopSource::Retry, PopSource::RetryV2] {
                 let stored = source.topic(&group, &topic);
-                // Java's client of 5.x pulls from this topic itself if its broker assigns queues (400).
+                // Java's client of 5.x pulls from this topic itself if its broker assigns queues
+                // (400).
                 if members.subscription(&stored).is_none() {
                     migrate_to_pull(broker, &group, &topic, source);
                 }
@@ -171,8 +174,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, consumption: &GroupTopicLeases) {
     }
 }
 
-/// Moves all messages behind the group's offset, or behind `next`, and commits the new offset. `target` returns the topic to
-/// which a message goes, and its original topic. Returns the new offset if something was moved.
+/// Moves all messages behind the group's offset, or behind `next`, and commits the new offset.
+/// `target` returns the topic to which a message goes, and its original topic. Returns the new
+/// offset if something was moved.
 fn move_all(
     broker: &Arc<BrokerState>,
     group: &str,

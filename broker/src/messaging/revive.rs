@@ -1,12 +1,20 @@
-//! The work of a master for popped messages. One thread restores the leases from the log, and copies messages whose lease
-//! has ended to the group's retry topic, or after too many attempts to its dead-letter topic (upstream `PopReviveService`).
+//! The work of a master for popped messages. One thread restores the leases from the log, and
+//! copies messages whose lease has ended to the group's retry topic, or after too many attempts to
+//! its dead-letter topic (upstream `PopReviveService`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::metadata::topic::{LEASE_TOPIC, Topic};
+use broker_core::pop::queue::{LeaseChange, PopBatchId};
+use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::{GroupTopicLeases, LeaseQueues, LeaseTableLoader, PopQueueId, PopSource};
 use bytes::Bytes;
 use protocol::body::SubscriptionGroupConfig;
+use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::message::{RecordView, find_property, set_property};
 use store::PutError;
 
@@ -15,12 +23,6 @@ use super::inner::{InnerMessage, append_inner, copy_of, of_broker, own_topic};
 use super::leases::{self, record_at};
 use super::retries::{self, retry_properties, with_original_topic};
 use super::worker::ServiceThread;
-use crate::BrokerState;
-use crate::delivery::DeliveryTarget;
-use crate::leases::queue::{LeaseChange, PopBatchId};
-use crate::leases::record::LeaseRecordWriter;
-use crate::leases::{GroupTopicLeases, LeaseQueues, LeaseTableLoader, PopQueueId, PopSource};
-use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, LEASE_TOPIC, Topic};
 
 /// The consumer group whose offset says from where the leases must be read.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
@@ -39,8 +41,8 @@ const MAX_BATCH_MESSAGES: usize = 64;
 const MAX_BYTES: usize = 1 << 20;
 /// Number of records that are read together.
 const UNITS: usize = 1_024;
-/// After this many records, and more than four for each lease, all leases are stored again. So a new master has little to
-/// read.
+/// After this many records, and more than four for each lease, all leases are stored again. So a
+/// new master has little to read.
 const SUMMARY_AFTER: i64 = 20_000;
 /// Size of a record of such a summary.
 const SUMMARY_BYTES: usize = 256 * 1024;
@@ -78,7 +80,8 @@ impl PopReviveService {
         }
     }
 
-    /// A slave that acts for its master cannot store leases, so popped messages wait for the master.
+    /// A slave that acts for its master cannot store leases, so popped messages wait for the
+    /// master.
     pub(crate) fn start(self: &Arc<Self>, target: &DeliveryTarget) -> std::io::Result<()> {
         if matches!(target, DeliveryTarget::OtherMasters(_)) {
             return Ok(());
@@ -87,7 +90,8 @@ impl PopReviveService {
         self.worker.start(move || revival.run())
     }
 
-    /// Stops the thread and waits for it. Clears the leases, because another broker is now responsible for them.
+    /// Stops the thread and waits for it. Clears the leases, because another broker is now
+    /// responsible for them.
     pub(crate) fn stop(&self) {
         if self.worker.stop(|| self.state.leases.wake_reviver()) {
             self.state.leases.invalidate();
@@ -111,8 +115,9 @@ impl PopReviveService {
         let (mut tidied, mut progress) = (since, ReviveProgress::default());
         while !self.is_stopped() {
             if !leases.is_loaded() {
-                // First wait until everything that was received from the previous master is in its queues, and on disk.
-                // Otherwise a power cut could lose copies of messages whose offsets are committed soon.
+                // First wait until everything that was received from the previous master is in its
+                // queues, and on disk. Otherwise a power cut could lose copies of messages whose
+                // offsets are committed soon.
                 let end = store.appended();
                 let is_complete = self.state.wait_written(end, acks.epoch())
                     && store.wait_flushed(end, FLUSH_TIMEOUT);
@@ -276,7 +281,8 @@ impl PopReviveService {
         is_open
     }
 
-    /// Commits offsets, forgets groups without leases, and decides from where a new master must read the leases.
+    /// Commits offsets, forgets groups without leases, and decides from where a new master must
+    /// read the leases.
     fn housekeep(&self, progress: &mut ReviveProgress) {
         let BrokerState {
             store,
@@ -338,7 +344,8 @@ impl PopReviveService {
     fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
         let mut summary: Option<(i64, u64)> = None;
         for consumption in self.state.leases.all() {
-            // The lock is held until the last record of this group and topic, so that no change comes in between.
+            // The lock is held until the last record of this group and topic, so that no change
+            // comes in between.
             let Some(book) = consumption.lock() else {
                 return Ok(None);
             };
@@ -428,8 +435,8 @@ impl PopRedelivery<'_> {
         Ok(())
     }
 
-    /// Appends the copies together with the end of the leases. The copies come first: if the log ends between them, the
-    /// messages are still on lease.
+    /// Appends the copies together with the end of the leases. The copies come first: if the log
+    /// ends between them, the messages are still on lease.
     fn copy(
         &self,
         settings: &SubscriptionGroupConfig,
@@ -544,7 +551,8 @@ impl PopRedelivery<'_> {
     }
 }
 
-/// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease ends.
+/// Messages whose lease has ended, whether an ordered queue is free again, and when the next lease
+/// ends.
 fn expired(book: &mut LeaseQueues, now: i64) -> (Vec<ExpiredBatch>, bool, i64) {
     let (mut ended, mut is_free, mut due) = (Vec::new(), false, i64::MAX);
     let mut rest = MAX_BATCH_MESSAGES;
@@ -560,7 +568,8 @@ fn expired(book: &mut LeaseQueues, now: i64) -> (Vec<ExpiredBatch>, bool, i64) {
     (ended, is_free, due)
 }
 
-/// The topic to which a message goes that was popped from `topic` and not acknowledged in time, and its properties there.
+/// The topic to which a message goes that was popped from `topic` and not acknowledged in time, and
+/// its properties there.
 pub(super) fn redelivery_topic(
     broker: &BrokerState,
     settings: &SubscriptionGroupConfig,

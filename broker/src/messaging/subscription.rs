@@ -1,21 +1,21 @@
-//! Checks whether a pull is allowed (upstream `PullMessageProcessor`), and finds its subscription, which the pull
-//! contains or its group has registered.
+//! Checks whether a pull is allowed (upstream `PullMessageProcessor`), and finds its subscription,
+//! which the pull contains or its group has registered.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::filter::{SUBSCRIBE_ALL, SubscriptionFilter};
+use broker_core::longpolling::PullJob;
+use broker_core::metadata::topic::perm;
+use broker_core::node::role::ReplicaRole;
+use config::broker::BrokerConfig;
 use protocol::pull::PullHeader;
 use protocol::{request_code, response_code};
 use remoting::Connection;
 use remoting::server::RequestView;
 
-use crate::BrokerState;
-use crate::config::BrokerConfig;
-use crate::filter::{SUBSCRIBE_ALL, SubscriptionFilter};
-use crate::longpolling::PullJob;
 use crate::request_error::{RequestError, forbidden};
-use crate::role::ReplicaRole;
-use crate::topic::perm;
 
 /// Bits of a pull's `sysFlag`.
 mod flag {
@@ -29,13 +29,15 @@ const TAG: &str = "TAG";
 const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
-/// Longest wait of a pull whose consumer has more read than consumed, because a filter skipped messages. A push consumer
-/// commits the skipped ones only when a pull brings nothing, and until then they look like a backlog.
+/// Longest wait of a pull whose consumer has more read than consumed, because a filter skipped
+/// messages. A push consumer commits the skipped ones only when a pull brings nothing, and until
+/// then they look like a backlog.
 const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
 /// Bit of the forbidden table that stands for reading (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
-/// Checks a pull in the same order as upstream `PullMessageProcessor` and returns what has to be read.
+/// Checks a pull in the same order as upstream `PullMessageProcessor` and returns what has to be
+/// read.
 pub(crate) fn check(
     broker: &Arc<BrokerState>,
     connection: &Connection,
@@ -189,8 +191,8 @@ pub(crate) fn check(
     })
 }
 
-/// Whether messages between the committed offset and the end of the queue may have been skipped by the filter of a push
-/// consumer.
+/// Whether messages between the committed offset and the end of the queue may have been skipped by
+/// the filter of a push consumer.
 fn has_skipped(broker: &BrokerState, header: &PullHeader<'_>, filter: &SubscriptionFilter) -> bool {
     let committed = match header.sys_flag & flag::COMMIT_OFFSET {
         0 => 0,
@@ -353,7 +355,8 @@ fn by_properties(config: &BrokerConfig, kind: &str) -> Result<(), RequestError> 
     )))
 }
 
-/// What a consumer asks at its start: whether this broker can filter by its expression (upstream `ClientManageProcessor.checkClientConfig`).
+/// What a consumer asks at its start: whether this broker can filter by its expression (upstream
+/// `ClientManageProcessor.checkClientConfig`).
 pub(crate) fn check_expression(
     broker: &BrokerState,
     kind: &str,

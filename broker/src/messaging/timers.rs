@@ -2,11 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
+use broker_core::BrokerState;
+use config::broker::BrokerConfig;
 use protocol::message::{find_property, set_property};
 use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
-
-use crate::BrokerState;
-use crate::config::BrokerConfig;
 
 /// The properties for the delivery time, in the order in which upstream checks them.
 pub(super) const TIMER_PROPERTIES: &[&str] =
@@ -36,8 +35,9 @@ impl TimerRules {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
-/// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once. A slot is delivered when the next
-/// one begins, so no message is early (upstream `HookUtils.transformTimerMessage`).
+/// The time of the message's slot (`TIMER_OUT_MS`), None if it is delivered at once. A slot is
+/// delivered when the next one begins, so no message is early (upstream
+/// `HookUtils.transformTimerMessage`).
 pub(crate) fn out_ms(
     properties: &[u8],
     now: i64,

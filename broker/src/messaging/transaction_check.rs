@@ -1,9 +1,11 @@
-//! The work of a master for open transactions. One thread finds the open half messages, asks their producers for a
-//! decision (CHECK_TRANSACTION_STATE), and commits the offsets of half queue and op queue.
+//! The work of a master for open transactions. One thread finds the open half messages, asks their
+//! producers for a decision (CHECK_TRANSACTION_STATE), and commits the offsets of half queue and op
+//! queue.
 //!
 //! The thread reads a half message from the log only when its producer may have to be asked.
 //!
-//! A slave that acts for its master sends all open half messages to other masters ([`escape`]), which ask from there.
+//! A slave that acts for its master sends all open half messages to other masters ([`escape`]),
+//! which ask from there.
 
 mod escape;
 
@@ -12,6 +14,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::delay::delivery::DeliveryTarget;
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
+use broker_core::transaction::{
+    HalfOffset, HalfTableLoader, TransactionOffsets, TransactionQueueEnds,
+};
 use bytes::Bytes;
 use protocol::header::CheckTransactionStateRequestHeader;
 use protocol::message::{MessageId, MessageRecord, RecordView};
@@ -22,36 +30,33 @@ use store::PutError;
 use super::half_queue::{HalfMessageMove, move_half_messages};
 use super::transactions::{HalfMessage, TransactionCheckAction, TransactionCheckParams, op_states};
 use super::worker::ServiceThread;
-use crate::BrokerState;
-use crate::delivery::DeliveryTarget;
-use crate::half_messages::{HalfOffset, HalfTableLoader, TransactionOffsets, TransactionQueueEnds};
-use crate::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
 
 /// The consumer group that commits the offsets of both queues.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals are read again.
+/// Interval in which the offsets are committed. After `kill -9`, the op messages of a few intervals
+/// are read again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of op messages before the committed offset that are also read after a restart, so that a repeated commit is
-/// recognized.
+/// Number of op messages before the committed offset that are also read after a restart, so that a
+/// repeated commit is recognized.
 const OPS_READ_AGAIN: i64 = 10_000;
 /// Number of queue entries that are read together.
 const UNITS: usize = 1_024;
 /// Limits for half messages that are checked and copied together: number and bytes.
 const BATCH_MESSAGES: usize = 64;
 const BATCH_BYTES: usize = 1 << 20;
-/// If this many half messages follow an open one, it is copied to the end of the queue, so that the committed offsets
-/// can move past it.
+/// If this many half messages follow an open one, it is copied to the end of the queue, so that the
+/// committed offsets can move past it.
 const MAX_BEHIND: i64 = 200_000;
-/// Largest number of remembered half messages that must not be checked before their own time. Further ones are read
-/// from the log in every round.
+/// Largest number of remembered half messages that must not be checked before their own time.
+/// Further ones are read from the log in every round.
 const MAX_IMMUNE: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Pause for each request that was sent. A Java producer answers them one after the other, and drops requests if more
-/// than 2,000 are waiting (`checkRequestHoldMax`).
+/// Pause for each request that was sent. A Java producer answers them one after the other, and
+/// drops requests if more than 2,000 are waiting (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
-/// If a producer has more unread bytes than this, another one of its group is asked, or the producer is asked in the
-/// next round.
+/// If a producer has more unread bytes than this, another one of its group is asked, or the
+/// producer is asked in the next round.
 const MAX_UNREAD: usize = 16 << 20;
 
 /// Asks producers for their decisions while this broker is the master.
@@ -85,8 +90,8 @@ impl TransactionCheckService {
         })
     }
 
-    /// Stops the thread and waits for it. Clears the table of half messages, because another broker is now responsible
-    /// for them.
+    /// Stops the thread and waits for it. Clears the table of half messages, because another broker
+    /// is now responsible for them.
     pub(crate) fn stop(&self) {
         if self.worker.stop(|| self.state.half_messages.wake()) {
             self.state.half_messages.invalidate();
@@ -105,7 +110,8 @@ impl TransactionCheckService {
         while !self.is_stopped() {
             if !table.is_loaded() {
                 immune.clear();
-                // First wait until everything that was received from the previous master is in its queues.
+                // First wait until everything that was received from the previous master is in its
+                // queues.
                 let (store, acks) = (&self.state.store, &self.state.acks);
                 let is_complete = self.state.wait_written(store.appended(), acks.epoch());
                 if !is_complete || !self.read_queues() {
@@ -128,7 +134,8 @@ impl TransactionCheckService {
         }
     }
 
-    /// Reads the states of the half messages from the two queues. Returns false if that was interrupted.
+    /// Reads the states of the half messages from the two queues. Returns false if that was
+    /// interrupted.
     fn read_queues(&self) -> bool {
         let BrokerState {
             store,
@@ -199,7 +206,8 @@ impl TransactionCheckService {
         }
     }
 
-    /// Checks all half messages that are open at the start of the round, up to the first that is too new.
+    /// Checks all half messages that are open at the start of the round, up to the first that is
+    /// too new.
     fn check_round(&self, immune: &mut ImmuneMessages) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
@@ -283,8 +291,8 @@ impl TransactionCheckService {
         is_it.then_some(bytes)
     }
 
-    /// Whether a half message that is not due must be copied to the end of the queue. This is the case if too many
-    /// messages follow it, or if its part of the log will soon be deleted.
+    /// Whether a half message that is not due must be copied to the end of the queue. This is the
+    /// case if too many messages follow it, or if its part of the log will soon be deleted.
     fn is_left_behind(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
         let store = &self.state.store;
         let (oldest, newest) = (store.min_phy_offset(), store.confirm_offset());
@@ -383,8 +391,9 @@ impl TransactionCheckService {
         }
     }
 
-    /// Handles a half message that is too large to be copied. This happens if the properties have no space for the
-    /// number of checks, or if `maxMessageSize` was lowered. Its producer is asked in every round.
+    /// Handles a half message that is too large to be copied. This happens if the properties have
+    /// no space for the number of checks, or if `maxMessageSize` was lowered. Its producer is asked
+    /// in every round.
     fn cannot_be_copied(&self, half: &HalfMessage<'_>, to: HalfMessageMove, error: &PutError) {
         tracing::warn!(topic = half.topic, offset = half.offset.own, %error, "a half message cannot be copied");
         if to == HalfMessageMove::GiveUp {
@@ -402,8 +411,8 @@ impl TransactionCheckService {
         self.send_check_request(half, round, &place, record.properties);
     }
 
-    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if none was asked. The check
-    /// still counts then, as in upstream.
+    /// Sends CHECK_TRANSACTION_STATE (39) to one producer of the group. Returns false if none was
+    /// asked. The check still counts then, as in upstream.
     fn send_check_request(
         &self,
         half: &HalfMessage<'_>,
@@ -465,8 +474,8 @@ impl TransactionCheckService {
         )
     }
 
-    /// Chooses the producer to ask. Each check asks the next one of the group, because some may not be able to answer,
-    /// for example a producer of normal messages with the same group name.
+    /// Chooses the producer to ask. Each check asks the next one of the group, because some may not
+    /// be able to answer, for example a producer of normal messages with the same group name.
     fn producer(&self, half: &HalfMessage<'_>, times: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
         let turn = half.offset.origin.wrapping_add(times.into());

@@ -1,14 +1,15 @@
-//! The rules for messages of transactions: the format of half messages and op messages, when END_TRANSACTION is valid,
-//! and when a producer must be asked. This file uses neither clock nor store.
+//! The rules for messages of transactions: the format of half messages and op messages, when
+//! END_TRANSACTION is valid, and when a producer must be asked. This file uses neither clock nor
+//! store.
 //!
-//! Upstream: `TransactionalMessageBridge`, `TransactionalMessageServiceImpl`, `EndTransactionProcessor`.
+//! Upstream: `TransactionalMessageBridge`, `TransactionalMessageServiceImpl`,
+//! `EndTransactionProcessor`.
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::transaction::{HalfMessageState, HalfOffset};
 use protocol::message::{
     RecordView, find_property, property, push_property, remove_property, set_property, sys_flag,
 };
-
-use crate::half_messages::{HalfMessageState, HalfOffset};
-use crate::topic::TRANS_HALF_TOPIC;
 
 /// Tag of an op message (upstream `TransactionalMessageUtil.REMOVETAG`).
 pub(crate) const REMOVE_TAG: &str = "d";
@@ -120,8 +121,8 @@ impl<'a> HalfMessage<'a> {
         }
     }
 
-    /// The properties of the next copy in the half queue. They contain the offset of the original half message, so that
-    /// a response for any copy finishes the transaction.
+    /// The properties of the next copy in the half queue. They contain the offset of the original
+    /// half message, so that a response for any copy finishes the transaction.
     pub(crate) fn copied_properties(&self, check_times: Option<i32>) -> Vec<u8> {
         let mut properties = self.record.properties.to_vec();
         set_property(
@@ -156,7 +157,8 @@ impl<'a> HalfMessage<'a> {
         if times >= round.check_max || too_old {
             return TransactionCheckAction::GiveUp;
         }
-        // For the original message, use the time at which the broker stored it. A copy keeps only the producer's time.
+        // For the original message, use the time at which the broker stored it. A copy keeps only
+        // the producer's time.
         let since = match self.check_times {
             None if self.offset.own == self.offset.origin => record.store_timestamp,
             _ => record.born_timestamp.min(record.store_timestamp),
@@ -203,8 +205,8 @@ pub(crate) enum TransactionCheckAction {
     Check(i32),
 }
 
-/// The properties of an op message. If the half message was only copied, they also contain the number of checks, which
-/// upstream ignores.
+/// The properties of an op message. If the half message was only copied, they also contain the
+/// number of checks, which upstream ignores.
 pub(crate) fn op_properties(fate: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());
@@ -219,8 +221,8 @@ pub(crate) fn op_properties(fate: HalfMessageState, check_times: i32) -> Vec<u8>
     properties
 }
 
-/// The half messages that an op message refers to, and their states. The op messages of 4.9 contain one offset; those
-/// of 5.x contain several, each followed by a comma.
+/// The half messages that an op message refers to, and their states. The op messages of 4.9 contain
+/// one offset; those of 5.x contain several, each followed by a comma.
 pub(crate) fn op_states<'a>(
     record: &RecordView<'a>,
 ) -> impl Iterator<Item = (i64, HalfMessageState)> + use<'a> {

@@ -34,7 +34,8 @@ impl ServiceThread {
         Ok(())
     }
 
-    /// Stops the thread and waits for its end. `wake` ends what it waits for. Returns whether it ran.
+    /// Stops the thread and waits for its end. `wake` ends what it waits for. Returns whether it
+    /// ran.
     pub(crate) fn stop(&self, wake: impl FnOnce()) -> bool {
         let Some(thread) = self.thread.lock().take() else {
             return false;

@@ -1,17 +1,25 @@
 //! Access control: what each request needs, and the check before it is served.
 //!
-//! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself is in [`crate::access`].
+//! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each. The decision itself
+//! is in [`broker_core::access`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broker_core::BrokerState;
+use broker_core::access::plain::PlainAcl;
+use broker_core::access::{
+    AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType,
+};
+use broker_core::metadata::users::UserManager;
 use parking_lot::Mutex;
 use protocol::body::{
     BatchAckMessageRequestBody, CreateTopicListRequestBody, HeartbeatData, LockBatchRequestBody,
     SubscriptionGroupConfig, SubscriptionGroupList,
 };
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{HeaderView, json, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::RequestView;
@@ -20,17 +28,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::handler::RequestError;
 use super::routes;
-use crate::BrokerState;
-use crate::access::plain::PlainAcl;
-use crate::access::{
-    AccessDenied, AccessRequest, AclResource, ActionSet, DenialCounters, ResourceType,
-};
-use crate::topic::RETRY_GROUP_TOPIC_PREFIX;
-use crate::users::UserManager;
 
 /// Interval in which the files with accounts are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk with them.
+/// Most lines about refusals in a second. The others are counted, so that nobody can fill the disk
+/// with them.
 const LINES_PER_SECOND: u32 = 100;
 /// Stands for a topic or group that a request should name but does not.
 const UNNAMED: &str = "*";
@@ -117,7 +119,8 @@ pub(super) struct RequiredPermission {
 }
 
 impl RequiredPermission {
-    /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an account may.
+    /// Only super users may send it. `plain_acl.yml` does not know them: there everybody with an
+    /// account may.
     pub(super) const SUPER_USER: Self = Self {
         topic: ActionSet::NONE,
         group: ActionSet::NONE,
@@ -264,7 +267,8 @@ impl RequiredPermission {
             administers: self.administers,
             ..AccessRequest::default()
         };
-        // Not seen in the resources: the retry topic of a group is named as a topic, but counts as the group.
+        // Not seen in the resources: the retry topic of a group is named as a topic, but counts as
+        // the group.
         let (mut names_topic, mut names_group) = (false, false);
         match self.names {
             ResourceLocation::Fields => {
@@ -343,8 +347,8 @@ fn resource(kind: ResourceType, name: Cow<'_, str>, actions: ActionSet) -> AclRe
     }
 }
 
-/// A topic that a request names, and the group that it names. Consumers that pop have a retry topic for each topic,
-/// `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
+/// A topic that a request names, and the group that it names. Consumers that pop have a retry topic
+/// for each topic, `%RETRY%group_topic` or `%RETRY%group+topic`. It counts as that topic.
 fn of_topic<'a, 'b>(
     name: Cow<'a, str>,
     actions: ActionSet,
@@ -431,8 +435,8 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResource
         .collect())
 }
 
-/// The last send that was permitted on a connection. The next one to the same topic needs no other look at the
-/// permissions, but its signature is checked like every other.
+/// The last send that was permitted on a connection. The next one to the same topic needs no other
+/// look at the permissions, but its signature is checked like every other.
 #[derive(Default)]
 pub(super) struct CachedSendPermission {
     accounts: u64,
@@ -447,8 +451,8 @@ impl CachedSendPermission {
     }
 }
 
-/// Decides whether a request may be served. `is_within`: it comes from this process, which has checked the signature of
-/// another request.
+/// Decides whether a request may be served. `is_within`: it comes from this process, which has
+/// checked the signature of another request.
 pub(super) fn check(
     guard: &Authorizer,
     connection: &Connection,
@@ -517,8 +521,8 @@ pub(super) fn check(
     })
 }
 
-/// Checks who sends a request that is not a remoting one. What the user may do is checked afterwards, with the remoting
-/// requests that are made of it.
+/// Checks who sends a request that is not a remoting one. What the user may do is checked
+/// afterwards, with the remoting requests that are made of it.
 pub(crate) fn refuse_unsigned(
     guard: &Authorizer,
     from: SocketAddr,

@@ -1,13 +1,14 @@
-//! Requests of the tools for the accounts of `plain_acl.yml`: 50 to 53. The responses are those of 4.9.
+//! Requests of the tools for the accounts of `plain_acl.yml`: 50 to 53. The responses are those of
+//! 4.9.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok};
-use crate::BrokerState;
-use crate::access::plain::{PlainAccessConfig, PlainAcl, PlainAclEdit};
 
 /// Response codes of 4.9 for failed changes. 5.x uses the same numbers for other things.
 const UPDATE_FAILED: i32 = 209;
@@ -26,7 +27,8 @@ fn edit(broker: &BrokerState, edit: PlainAclEdit, failed: i32, what: &str) -> Ha
     ok()
 }
 
-/// UPDATE_AND_CREATE_ACL_CONFIG (50). Tools since 4.9.5 send the account in the body, older ones in fields.
+/// UPDATE_AND_CREATE_ACL_CONFIG (50). Tools since 4.9.5 send the account in the body, older ones in
+/// fields.
 pub(super) fn update_account(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

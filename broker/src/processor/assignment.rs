@@ -1,17 +1,19 @@
-//! The queues of consumers that let the broker assign them (5.x): QUERY_ASSIGNMENT (400) and SET_MESSAGE_REQUEST_MODE (401).
+//! The queues of consumers that let the broker assign them (5.x): QUERY_ASSIGNMENT (400) and
+//! SET_MESSAGE_REQUEST_MODE (401).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::perm;
 use protocol::body::{
     MessageModel, MessageQueue, MessageQueueAssignment, QueryAssignmentRequestBody,
     QueryAssignmentResponseBody, SetMessageRequestModeRequestBody, TopicRouteData,
 };
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{HandlerResult, RequestError, body, invalid, ok, ok_json, ok_text};
-use crate::BrokerState;
-use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 
 const POP: &str = "POP";
 const PULL: &str = "PULL";
@@ -139,8 +141,8 @@ impl AllocateStrategy {
     }
 }
 
-/// The queues of a consumer (upstream `QueryAssignmentProcessor`). `share` is set for pops: consumers that pop can share queues,
-/// so each may also have those of the next members.
+/// The queues of a consumer (upstream `QueryAssignmentProcessor`). `share` is set for pops:
+/// consumers that pop can share queues, so each may also have those of the next members.
 fn assign(
     strategy: AllocateStrategy,
     queues: &[MessageQueue],

@@ -3,19 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::client::ClientChannelInfo;
+use broker_core::metadata::topic::perm;
+use broker_core::node::role::ReplicaRole;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, request_code};
 use remoting::connection::Connection;
 
 use super::handler::{ExtFieldAccess, HandlerResult, body, ok};
-use crate::BrokerState;
-use crate::client::ClientChannelInfo;
 use crate::messaging::subscription;
-use crate::role::ReplicaRole;
-use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, perm};
 
-/// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is registered after the close.
-/// The ext fields of 5.x's second version are left out of the response, which switches it off.
+/// HEART_BEAT (34). It runs on the connection's own task, as its close does, so nothing is
+/// registered after the close. The ext fields of 5.x's second version are left out of the response,
+/// which switches it off.
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -140,7 +142,8 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     }
 }
 
-/// Removes clients that sent no heartbeat for `channelExpiredTimeout` and closes their connections. Called every 10 s.
+/// Removes clients that sent no heartbeat for `channelExpiredTimeout` and closes their connections.
+/// Called every 10 s.
 pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let now = broker.node.clock.monotonic();
     let timeout = u64::try_from(broker.node.config().channel_expired_timeout).unwrap_or(0);
@@ -170,8 +173,8 @@ fn notifies(broker: &BrokerState, group: &str) -> bool {
         .is_none_or(|config| config.notify_consumer_ids_changed_enable)
 }
 
-/// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member, including the new one. Members of a broadcasting group are
-/// not notified, because they do not share queues (as in 5.x).
+/// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member, including the new one. Members of a
+/// broadcasting group are not notified, because they do not share queues (as in 5.x).
 fn notify_members(broker: &BrokerState, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;
@@ -197,12 +200,12 @@ fn notify_members(broker: &BrokerState, group: &str) {
 mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
 
+    use config::broker::BrokerConfig;
     use protocol::response_code;
     use remoting::RemotingClient;
     use store::Clock;
 
     use super::*;
-    use crate::config::BrokerConfig;
 
     const FIVE_MINUTES: i64 = 300_000;
 
@@ -236,7 +239,7 @@ mod tests {
             shutdown_drain_ms: 0,
             ..BrokerConfig::default()
         };
-        let settings = config.validate().unwrap();
+        let settings = crate::BrokerSettings::new(config).unwrap();
         let broker =
             crate::Broker::start_with_clock(settings, Arc::clone(&clock) as Arc<dyn Clock>);
         let running = broker.await.unwrap();

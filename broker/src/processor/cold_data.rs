@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
 use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_text};
-use crate::BrokerState;
 use crate::messaging::pull::cold_read_limits;
 
 /// Values of `READ_AHEAD_MODE`, as of `madvise`.

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use ::config::properties::Properties;
+use broker_core::BrokerState;
+use broker_core::node::settings::BrokerSettings;
+use config::broker::{BrokerConfig, ConfigSource, SetKeyOutcome, find_key};
+use config::key::KeyMutability;
+use config::properties::Properties;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{HandlerResult, RequestError};
-use crate::BrokerState;
-use crate::config::{self, BrokerConfig, ConfigSource, KeyMutability, SetKeyOutcome, find_key};
 
 /// Keys that no request may change, in addition to those of `configBlackList`.
 const CONFIG_BLACK_LIST: &[&str] = &[
@@ -23,8 +25,9 @@ const CONFIG_BLACK_LIST: &[&str] = &[
 /// `mqadmin exportConfigs` of 4.9 fails without it.
 const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 
-/// GET_BROKER_CONFIG (26). Beside upstream's `version` the response carries `configHash`, the hash of the file that the
-/// process started with: a file that changed since then is seen by comparing the two.
+/// GET_BROKER_CONFIG (26). Beside upstream's `version` the response carries `configHash`, the hash
+/// of the file that the process started with: a file that changed since then is seen by comparing
+/// the two.
 pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -48,10 +51,12 @@ pub(crate) fn get_broker_config(
         .with_body(text))
 }
 
-/// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Dynamic keys take effect at once; the others are
-/// only written to the file and need a restart. The function writes a file, so it may block.
+/// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Dynamic keys take effect at
+/// once; the others are only written to the file and need a restart. The function writes a file, so
+/// it may block.
 ///
-/// A successful response can have a remark, for example that a key needs a restart or that the file could not be written.
+/// A successful response can have a remark, for example that a key needs a restart or that the file
+/// could not be written.
 pub(crate) fn update_broker_config(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -96,8 +101,10 @@ pub(crate) fn update_broker_config(
             }
         }
     }
-    // Checks ranges and combinations of values. An error in a key that this request does not change is ignored.
-    if let Err(config::ConfigError::Refused { key, value, reason }) = trial.validate()
+    // Checks ranges and combinations of values. An error in a key that this request does not change
+    // is ignored.
+    if let Err(config::broker::ConfigError::Refused { key, value, reason }) =
+        BrokerSettings::new(trial)
         && at_start
             .iter()
             .chain(&dynamic)
@@ -145,8 +152,8 @@ pub(crate) fn update_broker_config(
     })
 }
 
-/// Whether `key` raises the largest message size above its value at the start. The store's buffers have that size, so a
-/// larger value needs a restart; a smaller one does not.
+/// Whether `key` raises the largest message size above its value at the start. The store's buffers
+/// have that size, so a larger value needs a restart; a smaller one does not.
 fn outgrows_the_store(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
     let at_start = &broker.node.settings.raw;
     key == "maxMessageSize" && config.max_message_size > at_start.max_message_size

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::client::ClientChannelInfo;
 use protocol::body::{
     Connection as ConnectionBody, ConsumerConnection, ProducerConnection, ProducerInfo,
     ProducerTableInfo,
@@ -9,8 +11,6 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok_json};
-use crate::BrokerState;
-use crate::client::ClientChannelInfo;
 
 /// GET_CONSUMER_CONNECTION_LIST (203).
 pub(crate) fn get_consumer_connection_list(

@@ -1,7 +1,11 @@
-//! Requests of consumers other than pulls: group members (38), offsets (14, 15, 29–32), queue locks (41, 42).
+//! Requests of consumers other than pulls: group members (38), offsets (14, 15, 29–32), queue locks
+//! (41, 42).
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::offset::OffsetCommitOutcome;
+use broker_core::node::role::ReplicaRole;
 use protocol::body::{
     GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody,
 };
@@ -9,10 +13,7 @@ use protocol::{RemotingCommand, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, body, ok, ok_json};
-use crate::BrokerState;
 use crate::messaging::leases;
-use crate::offset::OffsetCommitOutcome;
-use crate::role::ReplicaRole;
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
 pub(crate) fn get_consumer_list_by_group(
@@ -36,9 +37,9 @@ pub(crate) fn get_consumer_list_by_group(
     })
 }
 
-/// Refuses a request for offsets until a restarted master has asked its slaves for the offsets that were committed to
-/// them meanwhile. Otherwise a consumer that still has this broker's address would continue at an old offset. It
-/// retries instead.
+/// Refuses a request for offsets until a restarted master has asked its slaves for the offsets that
+/// were committed to them meanwhile. Otherwise a consumer that still has this broker's address
+/// would continue at an old offset. It retries instead.
 pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
     let undecided =
         broker.node.role.role() == ReplicaRole::Undecided && !broker.metadata.agreement.is_shared();
@@ -51,12 +52,12 @@ pub(super) fn knows_offsets(broker: &BrokerState) -> Result<(), RequestError> {
 
 /// QUERY_CONSUMER_OFFSET (14).
 ///
-/// Without a stored offset, the response is 0 for a young queue, so that its messages are read from the start. For other
-/// queues it is QUERY_NOT_FOUND (22), and the client decides where to start.
+/// Without a stored offset, the response is 0 for a young queue, so that its messages are read from
+/// the start. For other queues it is QUERY_NOT_FOUND (22), and the client decides where to start.
 ///
-/// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks for the maximum
-/// offset with a second request, and it misses messages that arrive between the two requests. An empty queue has only
-/// one possible offset, so this broker answers it directly.
+/// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks
+/// for the maximum offset with a second request, and it misses messages that arrive between the two
+/// requests. An empty queue has only one possible offset, so this broker answers it directly.
 pub(crate) fn query_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -68,7 +69,8 @@ pub(crate) fn query_consumer_offset(
         request.number::<i32>("queueId")?,
     );
     if broker.metadata.offsets.is_unchecked(topic, queue_id) {
-        // Opening the queue checks whether the stored offset is beyond the queue's end, and corrects it.
+        // Opening the queue checks whether the stored offset is beyond the queue's end, and
+        // corrects it.
         let _ = broker.store.find_queue(topic, queue_id);
     }
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
@@ -136,7 +138,8 @@ pub(crate) fn update_consumer_offset(
         .commit(group, topic, queue_id, offset)
     {
         OffsetCommitOutcome::Stored => {
-            // A tool resets the offset of a group that pops. Members of a group report only their own progress.
+            // A tool resets the offset of a group that pops. Members of a group report only their
+            // own progress.
             if broker.leases.find(group, topic).is_some()
                 && broker.clients.consumers.group(group).is_none()
             {

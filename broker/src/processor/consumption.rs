@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
+use broker_core::pop::{PopQueueId, PopSource};
 use protocol::body::{
     ConsumeQueueData, ConsumeStats, ConsumeStatsList, GroupList, MessageQueue, OffsetWrapper,
     QueryConsumeQueueResponseBody, QueryConsumeTimeSpanBody, QueryCorrectionOffsetBody,
@@ -11,9 +14,6 @@ use protocol::body::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json, ok_keyed};
-use crate::BrokerState;
-use crate::leases::{PopQueueId, PopSource};
-use crate::topic::Topic;
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 const TOPIC_LIST_SEPARATOR: char = ';';
@@ -94,8 +94,8 @@ pub(crate) fn get_broker_consume_stats(
     ok_keyed(request, &list)
 }
 
-/// Returns the topic, or `None` if the group is online but not subscribed to it; its offsets for this topic are then
-/// obsolete.
+/// Returns the topic, or `None` if the group is online but not subscribed to it; its offsets for
+/// this topic are then obsolete.
 pub(super) fn subscribed_topic(
     broker: &BrokerState,
     group: &str,
@@ -168,8 +168,8 @@ fn add_consume_stats(
     stats.consume_tps += broker.node.stats.group_tps(name, group);
 }
 
-/// QUERY_TOPIC_CONSUME_BY_WHO (300): the groups that are subscribed to the topic or have offsets for it. RocketMQ 5.3.3
-/// also lists the topic's own name; this broker does not.
+/// QUERY_TOPIC_CONSUME_BY_WHO (300): the groups that are subscribed to the topic or have offsets
+/// for it. RocketMQ 5.3.3 also lists the topic's own name; this broker does not.
 pub(crate) fn query_topic_consume_by_who(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -180,8 +180,9 @@ pub(crate) fn query_topic_consume_by_who(
     ok_json(&GroupList { group_list: groups })
 }
 
-/// QUERY_CORRECTION_OFFSET (308): for each queue the smallest offset of all groups but `filterGroups`; 2⁶³ − 1 where `compareGroup`
-/// is behind that. Upstream's response changes its own table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
+/// QUERY_CORRECTION_OFFSET (308): for each queue the smallest offset of all groups but
+/// `filterGroups`; 2⁶³ − 1 where `compareGroup` is behind that. Upstream's response changes its own
+/// table (`ConsumerOffsetManager.queryMinOffsetInAllGroup`); this one only reads.
 pub(crate) fn query_correction_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

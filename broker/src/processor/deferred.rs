@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use broker_core::BrokerState;
+use broker_core::ack::{AckLevel, AckPayload, PendingAck, SendAck};
 use bytes::BytesMut;
 use protocol::command::ReplyKey;
 use protocol::response_code;
 use remoting::Connection;
 use remoting::server::RequestView;
 
-use crate::BrokerState;
-use crate::ack::{AckLevel, AckPayload, PendingAck, SendAck};
 use crate::messaging::group_commit::AckWriter;
 
 /// What the response repeats from its request.

@@ -1,8 +1,9 @@
-//! Requests for a broker group that elects its master with Raft: status, leadership transfer, membership. The request
-//! codes are our own.
+//! Requests for a broker group that elects its master with Raft: status, leadership transfer,
+//! membership. The request codes are our own.
 
 use std::sync::Arc;
 
+use broker_core::node::settings::{id_of, name_of};
 use broker_raft::entry::{Membership, MembershipChange};
 use broker_raft::member::{self, RaftRole};
 use protocol::header::{
@@ -12,7 +13,6 @@ use protocol::header::{
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{HandlerResult, RequestError, ok, ok_json};
-use crate::config::{id_of, name_of};
 use crate::context::AdminContext;
 use crate::dledger::service::DLedgerHandle;
 
@@ -70,7 +70,8 @@ pub(crate) fn transfer_leadership(
     ok()
 }
 
-/// DLEDGER_ADD_MEMBER (20103). The response is sent when the change is in the leader's log, before it is committed.
+/// DLEDGER_ADD_MEMBER (20103). The response is sent when the change is in the leader's log, before
+/// it is committed.
 pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) -> HandlerResult {
     let group = group(broker)?;
     let header: DLedgerAddMemberRequestHeader = request.header()?;
@@ -85,7 +86,8 @@ pub(crate) fn add_member(broker: &Arc<AdminContext>, request: &RemotingCommand) 
     ok()
 }
 
-/// DLEDGER_REMOVE_MEMBER (20104). The response is sent when the change is in the leader's log, before it is committed.
+/// DLEDGER_REMOVE_MEMBER (20104). The response is sent when the change is in the leader's log,
+/// before it is committed.
 pub(crate) fn remove_member(
     broker: &Arc<AdminContext>,
     request: &RemotingCommand,

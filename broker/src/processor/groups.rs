@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::subscription::validate_group;
 use protocol::body::{GroupForbidden, SubscriptionGroupConfig, SubscriptionGroupList};
 use protocol::{RemotingCommand, response_code};
 
@@ -9,15 +11,13 @@ use super::handler::{
     ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, page,
 };
 use super::topics::delete_topics;
-use crate::BrokerState;
 use crate::messaging::leases;
 use crate::messaging::retries::pop_retry_topics;
 use crate::messaging::subscription::READ_FORBIDDEN_BIT;
-use crate::subscription::validate_group;
 
-/// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`, and brokers of 5.3 know no
-/// attribute of groups. A group keeps those that it has from a newer broker (upstream
-/// `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
+/// Checks the new configuration of a group. Its attributes are changes, `+key` or `-key`, and
+/// brokers of 5.3 know no attribute of groups. A group keeps those that it has from a newer broker
+/// (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn checked(
     broker: &Arc<BrokerState>,
     mut config: SubscriptionGroupConfig,
@@ -100,7 +100,8 @@ pub(crate) fn get_subscription_group(
     }
 }
 
-/// UPDATE_AND_GET_GROUP_FORBIDDEN (353): whether the group may read the topic; changes that first if `readable` is given.
+/// UPDATE_AND_GET_GROUP_FORBIDDEN (353): whether the group may read the topic; changes that first
+/// if `readable` is given.
 pub(crate) fn update_and_get_group_forbidden(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

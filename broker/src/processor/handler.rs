@@ -83,13 +83,13 @@ impl ExtFieldAccess for RemotingCommand {
 /// Most rows in one page of GET_ALL_TOPIC_CONFIG and GET_ALL_SUBSCRIPTIONGROUP_CONFIG.
 const MAX_PAGE_ROWS: usize = 2_000;
 
-/// Returns the requested page of a table, sorted by name, or `None` if the request asks for no page. If the table's
-/// version changed since the last page, the first page is returned, as upstream does: the client sees the new version
-/// and starts again.
+/// Returns the requested page of a table, sorted by name, or `None` if the request asks for no
+/// page. If the table's version changed since the last page, the first page is returned, as
+/// upstream does: the client sees the new version and starts again.
 ///
 /// Java's clients, tools and slaves of 5.4 and 5.5 stop when only one row is missing
-/// (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`). Therefore a page also takes the last row
-/// if that row would be alone on the next page.
+/// (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`). Therefore a page also
+/// takes the last row if that row would be alone on the next page.
 pub(crate) fn page(
     request: &RemotingCommand,
     (from_field, most_field): (&str, &str),

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json};
-use crate::BrokerState;
 
 /// VIEW_BROKER_STATS_DATA (315).
 pub(crate) fn view_broker_stats_data(
@@ -21,8 +21,8 @@ pub(crate) fn view_broker_stats_data(
     }
 }
 
-/// CLEAN_EXPIRED_CONSUMEQUEUE (306). Does nothing: the store itself removes entries whose messages were deleted from
-/// the log.
+/// CLEAN_EXPIRED_CONSUMEQUEUE (306). Does nothing: the store itself removes entries whose messages
+/// were deleted from the log.
 pub(crate) fn clean_expired_consume_queue(
     _broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -30,10 +30,11 @@ pub(crate) fn clean_expired_consume_queue(
     ok()
 }
 
-/// CLEAN_UNUSED_TOPIC (316): deletes the queues of topics that are not configured any more. Removes files, so it may
-/// block.
+/// CLEAN_UNUSED_TOPIC (316): deletes the queues of topics that are not configured any more. Removes
+/// files, so it may block.
 ///
-/// A slave does nothing: its log can contain messages of a new topic before it has copied the topic's settings.
+/// A slave does nothing: its log can contain messages of a new topic before it has copied the
+/// topic's settings.
 pub(crate) fn clean_unused_topic(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,

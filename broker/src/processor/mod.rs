@@ -1,5 +1,5 @@
-//! Dispatches each request to the function that serves it. Sends and pulls are matched here, all others through the
-//! table in `routes.rs`.
+//! Dispatches each request to the function that serves it. Sends and pulls are matched here, all
+//! others through the table in `routes.rs`.
 
 mod access;
 mod accounts;
@@ -31,11 +31,13 @@ mod transaction;
 mod unread;
 mod users;
 
-pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
-pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
-
 use std::sync::Arc;
 
+use ::config::broker::BrokerConfig;
+use broker_core::BrokerState;
+use broker_core::ack::PendingAck;
+use broker_core::metadata::committer::{CommitUnknown, MetadataVersion};
+use broker_core::metadata::topic::{Topic, TopicTable};
 use bytes::BytesMut;
 use protocol::command::ReplyTarget;
 use protocol::{RemotingCommand, request_code as code, response_code};
@@ -43,16 +45,13 @@ use remoting::Connection;
 use remoting::server::{RemotingService, RequestView};
 use tokio::sync::OwnedSemaphorePermit;
 
+pub(crate) use self::access::{Authorizer, refuse_unsigned, watch_accounts};
 use self::handler::{HandlerResult, RequestError};
+pub use self::routes::{NOT_SERVED, SERVED_DIRECTLY, served};
 use self::routes::{RequestRoute, RouteHandler};
-use crate::BrokerState;
-use crate::ack::PendingAck;
-use crate::committer::{CommitUnknown, MetadataVersion};
-use crate::config::BrokerConfig;
 use crate::context::AdminContext;
 use crate::messaging::put::PutBuffers;
 use crate::messaging::{pull, subscription};
-use crate::topic::{Topic, TopicTable};
 
 impl RequestError {
     fn write(self, request: &RequestView<'_>, out: &mut BytesMut) {
@@ -61,7 +60,8 @@ impl RequestError {
         }
     }
 
-    /// Writes the refusal of a send. Java's producers read these two fields for every response code.
+    /// Writes the refusal of a send. Java's producers read these two fields for every response
+    /// code.
     fn write_send(self, broker: &BrokerState, request: &RequestView<'_>, out: &mut BytesMut) {
         if !request.header.is_oneway() {
             let config = broker.node.config();
@@ -99,7 +99,8 @@ pub struct RequestDispatcher {
     pub(crate) context: Arc<AdminContext>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
-    /// Whether this is the port whose number is two below the main one. It serves everything except pulls.
+    /// Whether this is the port whose number is two below the main one. It serves everything except
+    /// pulls.
     pub(crate) vip_channel: bool,
     /// Requests come from this process, which has checked who sends them.
     pub(crate) in_process: bool,
@@ -184,7 +185,8 @@ impl RemotingService for RequestDispatcher {
     }
 }
 
-/// Least number of bytes that a request counts while it is being served, even if its frame is shorter.
+/// Least number of bytes that a request counts while it is being served, even if its frame is
+/// shorter.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 fn dispatch(
@@ -262,8 +264,8 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// Sends a successful response only when the changes since `before` are durable and the name servers know them. All other
-/// answers are sent at once.
+/// Sends a successful response only when the changes since `before` are durable and the name
+/// servers know them. All other answers are sent at once.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -307,7 +309,8 @@ fn serve_blocking(
     }
 }
 
-/// Reserves memory for a request that is not served on its connection's task. Returns `None` if the limit is reached.
+/// Reserves memory for a request that is not served on its connection's task. Returns `None` if the
+/// limit is reached.
 fn reserve_memory(broker: &BrokerState, request: &RequestView<'_>) -> Option<OwnedSemaphorePermit> {
     let weight = request.frame_len.max(MIN_REQUEST_WEIGHT);
     let weight = u32::try_from(weight).unwrap_or(u32::MAX);

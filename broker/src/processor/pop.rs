@@ -1,7 +1,9 @@
-//! Messages that are popped (5.x): POP_MESSAGE (200050), ACK_MESSAGE (200051), BATCH_ACK_MESSAGE (200151),
-//! CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054), POLLING_INFO (200055).
+//! Messages that are popped (5.x): POP_MESSAGE (200050), ACK_MESSAGE (200051), BATCH_ACK_MESSAGE
+//! (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054),
+//! POLLING_INFO (200055).
 //!
-//! The rules are in [`pop`] and [`leases`]. Acknowledgements of one socket read are stored in one record.
+//! The rules are in [`pop`] and [`leases`]. Acknowledgements of one socket read are stored in one
+//! record.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -9,7 +11,16 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broker_core::BrokerState;
+use broker_core::ack::{AckLevel, AckPayload, PendingAck};
+use broker_core::filter::SubscriptionFilter;
+use broker_core::metadata::topic::{LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, Topic, perm};
+use broker_core::pop::handle::{ORDERED, ReceiptHandle};
+use broker_core::pop::queue::{MAX_BATCH, PopBatchId};
+use broker_core::pop::record::LeaseRecordWriter;
+use broker_core::pop::{PopQueueId, PopSource};
 use bytes::{Bytes, BytesMut};
+use config::broker::BrokerConfig;
 use protocol::body::{BatchAckMessageRequestBody, BrokerData};
 use protocol::command::ReplyKey;
 use protocol::header::{
@@ -27,21 +38,12 @@ use super::ConnectionState;
 use super::deferred::{self, DeferredReply};
 use super::handler::{HandlerResult, RequestError};
 use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
-use crate::BrokerState;
-use crate::ack::{AckLevel, AckPayload, PendingAck};
-use crate::config::BrokerConfig;
-use crate::filter::SubscriptionFilter;
-use crate::leases::handle::{ORDERED, ReceiptHandle};
-use crate::leases::queue::{MAX_BATCH, PopBatchId};
-use crate::leases::record::LeaseRecordWriter;
-use crate::leases::{PopQueueId, PopSource};
 use crate::messaging::leases::{self, LeasedMessageRef};
 use crate::messaging::pop::{
     self, EmptyPopReason, PopAttempt, PopJob, PopResult, PoppedQueueBatch,
 };
 use crate::messaging::put::MessageAppender;
 use crate::messaging::subscription;
-use crate::topic::{LEASE_TOPIC, MAX_RETRY_TOPIC_BYTES, Topic, perm};
 
 /// Value of `initMode` for a group that begins at the last message.
 const FROM_LAST: i32 = 1;
@@ -54,7 +56,8 @@ const LEASE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Highest distance from the first message in a batch of acknowledgements.
 const MAX_BITS: usize = 1 << 16;
 
-/// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from disk.
+/// Serves POP_MESSAGE. If there is no message in memory, a task of its own waits or reads from
+/// disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -130,7 +133,8 @@ async fn wait(
     connection.send(&empty_response(&job, code).reply_to(&asked.reply));
 }
 
-/// Checks a pop in the same order as upstream `PopMessageProcessor`. Returns it with the time for which it may wait.
+/// Checks a pop in the same order as upstream `PopMessageProcessor`. Returns it with the time for
+/// which it may wait.
 fn check(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -344,8 +348,8 @@ fn pop_response(
         .to_frame()
 }
 
-/// How many times each message was handed out before. The consumer looks for an entry of the message, and then for one of
-/// the queue.
+/// How many times each message was handed out before. The consumer looks for an entry of the
+/// message, and then for one of the queue.
 fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
     let most = part.repeats.iter().max().copied().unwrap_or(0);
     push(counts, part.queue, format_args!("{most}"));
@@ -355,7 +359,8 @@ fn push_repeats(counts: &mut String, part: &PoppedQueueBatch) {
     }
 }
 
-/// A consumer does not know the retry topics of pops. It gets their messages with the original topic and a complete handle.
+/// A consumer does not know the retry topics of pops. It gets their messages with the original
+/// topic and a complete handle.
 fn under_original_topic(broker: &BrokerState, job: &PopJob, popped: &PopResult) -> Vec<u8> {
     let mut body = Vec::with_capacity(popped.records.len() + 1024);
     for part in &popped.parts {
@@ -439,7 +444,8 @@ pub(super) struct PendingLeaseChanges {
     answers: Vec<(DeferredReply, AckPayload)>,
 }
 
-/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the changes.
+/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. [`finish`] stores the
+/// changes.
 pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -493,7 +499,8 @@ pub(super) fn change_leases(
     });
 }
 
-/// Asks the master of this group. After an election, clients still send here what concerns messages that they got here.
+/// Asks the master of this group. After an election, clients still send here what concerns messages
+/// that they got here.
 async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> RemotingCommand {
     let own = |data: &&BrokerData| data.broker_name == *broker.node.name();
     let route = broker
@@ -527,8 +534,8 @@ async fn forward_to_master(broker: &BrokerState, request: &RemotingCommand) -> R
     })
 }
 
-/// Stores the changes of a socket read in one record. The responses wait like those of sends, but never for a slave that is
-/// away.
+/// Stores the changes of a socket read in one record. The responses wait like those of sends, but
+/// never for a slave that is away.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
     changed: &mut PendingLeaseChanges,
@@ -692,8 +699,8 @@ fn batch(body: &[u8]) -> Result<Vec<PoppedMessageRef>, RequestError> {
 }
 
 impl LeaseOperation {
-    /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle that is not known or no
-    /// longer valid is no error.
+    /// Changes the leases in memory. Returns the content of the response. As in upstream, a handle
+    /// that is not known or no longer valid is no error.
     fn execute(
         &self,
         broker: &BrokerState,
@@ -724,7 +731,8 @@ impl LeaseOperation {
     }
 }
 
-/// PEEK_MESSAGE (200052): the next messages of a group, which stay where they are. May read from disk.
+/// PEEK_MESSAGE (200052): the next messages of a group, which stay where they are. May read from
+/// disk.
 pub(crate) fn peek_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let header: PeekMessageRequestHeader = request.header()?;
     let (group, topic) = (&*header.consumer_group, &*header.topic);

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
 use bytes::{Bytes, BytesMut};
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{HandlerResult, RequestError};
-use crate::BrokerState;
 
 /// Ext field that marks a query by unique key.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Finds the messages of a topic that have a key, newest first. The index stores only hashes, which may collide, so the
-/// client compares the real keys.
+/// Finds the messages of a topic that have a key, newest first. The index stores only hashes, which
+/// may collide, so the client compares the real keys.
 pub(crate) fn query_message(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let text = |name: &str| request.ext(name).unwrap_or_default();
     let number = |name: &str, otherwise: i64| {

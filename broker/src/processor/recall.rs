@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::perm;
 use protocol::message::push_property;
 use protocol::{RemotingCommand, response_code};
 use store::TIMER_DEL_UNIQKEY;
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
 use super::reply::{FORWARD_TIMEOUT, FORWARDED, forwarded_request};
-use crate::BrokerState;
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::timers::{RecallHandle, TimerRules};
-use crate::topic::perm;
 
 /// Tag of the record that recalls a message.
 const RECALL_TAG: &str = "_RECALL_TAG_";
 
-/// Clients that speak gRPC send the request to any broker. It passes on what another one has to recall.
+/// Clients that speak gRPC send the request to any broker. It passes on what another one has to
+/// recall.
 pub(crate) async fn recall_message(
     broker: Arc<BrokerState>,
     request: RemotingCommand,
@@ -113,7 +114,8 @@ fn recall(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult
         }
     }
     let properties = String::from_utf8_lossy(&properties);
-    // The new record has the time of the message, so both are in the same slot, and the message is not delivered.
+    // The new record has the time of the message, so both are in the same slot, and the message is
+    // not delivered.
     let stored = put_message(
         broker,
         &InnerMessage {

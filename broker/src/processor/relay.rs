@@ -1,6 +1,6 @@
 //! Requests that the broker forwards to one of its consumers: GET_CONSUMER_RUNNING_INFO (307) and
-//! CONSUME_MESSAGE_DIRECTLY (309). INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) asks each member of a group with request
-//! 221.
+//! CONSUME_MESSAGE_DIRECTLY (309). INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) asks each member of a
+//! group with request 221.
 //!
 //! A relayed request is built from the fields that the consumer needs; nothing else of the caller's
 //! request reaches it. The consumer's response is returned with the opaque of the original request.
@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
 use protocol::body::GetConsumerStatusBody;
 use protocol::json::{self, QueueKeyStyle};
 use protocol::message::MessageId;
@@ -16,7 +17,6 @@ use remoting::{Connection, InvokeError};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
 use super::reset_offset::VERSION_WITH_RESET;
-use crate::BrokerState;
 
 /// First client version that can answer these requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
@@ -114,7 +114,8 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Handle
     }
 }
 
-/// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks every member of the group, or only the one in `clientAddr`.
+/// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223): asks every member of the group, or only the one in
+/// `clientAddr`.
 pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
     request: RemotingCommand,

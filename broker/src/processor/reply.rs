@@ -1,13 +1,17 @@
-//! Request-reply: a consumer's reply (324, 325) goes straight to the producer that asked (326) (upstream `ReplyMessageProcessor`).
+//! Request-reply: a consumer's reply (324, 325) goes straight to the producer that asked (326)
+//! (upstream `ReplyMessageProcessor`).
 //!
-//! A producer is known only to the masters that it has sent a heartbeat to. Upstream refuses the reply elsewhere, and the consumer
-//! has to find the right master by trying; here the master passes it on to the others.
+//! A producer is known only to the masters that it has sent a heartbeat to. Upstream refuses the
+//! reply elsewhere, and the consumer has to find the right master by trying; here the master passes
+//! it on to the others.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{Topic, perm};
 use protocol::header::{
     ReplyMessageRequestHeader, SendMessageRequestHeader, SendMessageRequestHeaderV2,
     SendMessageResponseHeader,
@@ -17,16 +21,15 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 
 use super::handler::{HandlerResult, RequestError};
-use crate::BrokerState;
 use crate::messaging::inner::{InnerMessage, put_message};
 use crate::messaging::properties::strip_broker_properties;
-use crate::topic::{Topic, perm};
 
 /// Upstream's patience with the producer.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same with another master, or a name server.
 pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// A producer that has just started sends its first heartbeat within this time. Upstream refuses a reply that is faster.
+/// A producer that has just started sends its first heartbeat within this time. Upstream refuses a
+/// reply that is faster.
 const HEARTBEAT_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Upstream's remarks, which clients log.
@@ -193,7 +196,8 @@ async fn push(
     }
 }
 
-/// Asks the other masters of the topic, one after the other, until one of them knows the producer. Returns its result.
+/// Asks the other masters of the topic, one after the other, until one of them knows the producer.
+/// Returns its result.
 async fn forward(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -225,7 +229,8 @@ async fn forward(
     None
 }
 
-/// Keeps the reply in its topic. It has reached its producer, or not: a failure here changes nothing about that.
+/// Keeps the reply in its topic. It has reached its producer, or not: a failure here changes
+/// nothing about that.
 fn store(
     broker: &BrokerState,
     from: SocketAddr,

@@ -1,11 +1,14 @@
 //! INVOKE_BROKER_TO_RESET_OFFSET (222).
 //!
-//! The broker resets the offsets itself, as 5.x does: it keeps the new offset of each queue and returns it to the next
-//! pull of that queue, whether or not a consumer is online. With `useServerSideResetOffset=false` the clients do it, as
-//! in 4.9: every member receives the new offsets with request 220, drops its queues and continues from there.
+//! The broker resets the offsets itself, as 5.x does: it keeps the new offset of each queue and
+//! returns it to the next pull of that queue, whether or not a consumer is online. With
+//! `useServerSideResetOffset=false` the clients do it, as in 4.9: every member receives the new
+//! offsets with request 220, drops its queues and continues from there.
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::Topic;
 use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
@@ -14,9 +17,7 @@ use protocol::{LanguageCode, RemotingCommand, request_code, response_code};
 use store::BoundaryType;
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError};
-use crate::BrokerState;
 use crate::messaging::{leases, pull};
-use crate::topic::Topic;
 
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
 pub(super) const VERSION_WITH_RESET: i32 = 28;

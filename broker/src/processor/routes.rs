@@ -1,5 +1,6 @@
-//! The table of administrative requests: which function serves a request, on which thread, and under which conditions.
-//! Sends and pulls are not in this table; `RequestDispatcher::request` matches them first.
+//! The table of administrative requests: which function serves a request, on which thread, and
+//! under which conditions. Sends and pulls are not in this table; `RequestDispatcher::request`
+//! matches them first.
 //!
 //! A new request needs a row here and a function in the file of its subject.
 
@@ -8,6 +9,9 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 
+use broker_core::BrokerState;
+use broker_core::access::ActionSet as A;
+use broker_core::node::role::ReplicaRole;
 use protocol::{RemotingCommand, request_code as code};
 use remoting::Connection;
 
@@ -18,12 +22,8 @@ use super::{
     consumption, dledger, groups, maintenance, pop, query_message, recall, relay, reply,
     reset_offset, runtime_info, send_back, slave_sync, topics, transaction, unread, users,
 };
-use crate::BrokerState;
-use crate::access::ActionSet as A;
 use crate::context::AdminContext;
-use crate::ha::peer;
-use crate::role::ReplicaRole;
-use crate::slave;
+use crate::ha::{metadata_sync, peer};
 
 /// A response that is computed asynchronously.
 pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
@@ -37,7 +37,8 @@ pub(super) enum RouteHandler {
     Client(fn(&Arc<BrokerState>, &Arc<Connection>, &RemotingCommand) -> HandlerResult),
     /// On a thread that may block, for functions that read or write files or wait for the log.
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> HandlerResult),
-    /// Like `Blocking`, for functions that need more of the broker than its state, for example the Raft group.
+    /// Like `Blocking`, for functions that need more of the broker than its state, for example the
+    /// Raft group.
     Commanding(fn(&Arc<AdminContext>, &RemotingCommand) -> HandlerResult),
     /// Asks a client first.
     Relay(fn(Arc<BrokerState>, SocketAddr, RemotingCommand) -> HandlerFuture),
@@ -49,9 +50,10 @@ pub(super) struct RequestRoute {
     pub(super) serve: RouteHandler,
     /// Whether only a master serves the request.
     pub(super) on_master: bool,
-    /// Whether a successful response promises that a topic or group exists or is deleted. Such a response waits until the
-    /// change is on disk, or committed by a dledger group, and until the name servers know it. Upstream does the same:
-    /// a consumer asks for the route of its retry topic right after its heartbeat.
+    /// Whether a successful response promises that a topic or group exists or is deleted. Such a
+    /// response waits until the change is on disk, or committed by a dledger group, and until the
+    /// name servers know it. Upstream does the same: a consumer asks for the route of its retry
+    /// topic right after its heartbeat.
     pub(super) wait_for_metadata: bool,
     /// Who may send the request, if access control is on.
     needs: RequiredPermission,
@@ -128,8 +130,8 @@ impl RequestRoute {
         BY_CODE.get(&code).copied()
     }
 
-    /// Refuses a change on a slave, because the next copy of the master's tables would overwrite it. The error names
-    /// the master.
+    /// Refuses a change on a slave, because the next copy of the master's tables would overwrite
+    /// it. The error names the master.
     pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();
         match role.role {
@@ -501,7 +503,7 @@ const ROUTES: &[RequestRoute] = &[
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
     RequestRoute::blocking(code::AUTH_LIST_ACL, users::list_acls)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestRoute::blocking(slave::ALL_USERS, users::all_for_slaves)
+    RequestRoute::blocking(metadata_sync::ALL_USERS, users::all_for_slaves)
         .needs(RequiredPermission::BROKER),
     RequestRoute::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
@@ -523,7 +525,8 @@ const ROUTES: &[RequestRoute] = &[
         .needs(RequiredPermission::both(A::GET)),
 ];
 
-/// What the request with this code needs, if access control is on. `RequestDispatcher::request` serves the first ones itself.
+/// What the request with this code needs, if access control is on. `RequestDispatcher::request`
+/// serves the first ones itself.
 pub(super) fn needs(request: i32) -> RequiredPermission {
     match request {
         code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
@@ -581,15 +584,17 @@ mod requests;
 mod tests {
     use std::collections::HashSet;
 
-    use super::*;
-    use crate::access::users::User;
-    use crate::committer::LocalFileCommitter;
-    use crate::config::AuthSettings;
-    use crate::config_file::ConfigFileWriter;
-    use crate::users::UserManager;
+    use broker_core::access::users::User;
+    use broker_core::config_file::ConfigFileWriter;
+    use broker_core::metadata::committer::LocalFileCommitter;
+    use broker_core::metadata::users::UserManager;
+    use broker_core::node::settings::AuthSettings;
 
-    /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on the topic is needed,
-    /// `G` one on the group, `A` only administrators. For all others a valid signature is enough.
+    use super::*;
+
+    /// What the reference says about requests with accounts of `plain_acl.yml`: `T` a permission on
+    /// the topic is needed, `G` one on the group, `A` only administrators. For all others a valid
+    /// signature is enough.
     const NEEDED: &[(i32, &str)] = &[
         (code::SEND_MESSAGE, "T"),
         (code::SEND_MESSAGE_V2, "T"),
@@ -640,7 +645,7 @@ mod tests {
         (peer::HA_PEER_INFO, "A"),
         (peer::HA_FOLLOW, "A"),
         (peer::HA_CHECKSUMS, "A"),
-        (slave::ALL_USERS, "A"),
+        (metadata_sync::ALL_USERS, "A"),
     ];
 
     /// A request with this code that names a topic and a group.
@@ -655,7 +660,8 @@ mod tests {
             ))
     }
 
-    /// Whether a request is served, from a user with this password; without a name it is not signed.
+    /// Whether a request is served, from a user with this password; without a name it is not
+    /// signed.
     fn decide(
         guard: &access::Authorizer,
         user: &str,
@@ -692,9 +698,10 @@ mod tests {
         first
     }
 
-    /// Apache's 5.3.3 broker serves these requests to every user who has signed in. Its documentation does not say so, and
-    /// some of them change the broker or show everything. This is what ours needs: `T`, `G` and `C` one of the actions on the
-    /// topic, the group or the cluster; `S` a super user.
+    /// Apache's 5.3.3 broker serves these requests to every user who has signed in. Its
+    /// documentation does not say so, and some of them change the broker or show everything. This
+    /// is what ours needs: `T`, `G` and `C` one of the actions on the topic, the group or the
+    /// cluster; `S` a super user.
     const STRICTER: &[(i32, &str, &str)] = &[
         (code::UPDATE_AND_CREATE_TOPIC_LIST, "T", "Create"),
         (code::GET_ALL_TOPIC_CONFIG, "T", "List"),
@@ -800,7 +807,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let accounts = "accounts:\n- {accessKey: somebody, secretKey: secret-1, topicPerms: [own=PUB|SUB], groupPerms: [own=SUB]}\n- {accessKey: administrator, secretKey: secret-2, admin: true}\n";
         std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
-        let acl = crate::access::plain::PlainAcl::open(directory.path()).unwrap();
+        let acl = broker_core::access::plain::PlainAcl::open(directory.path()).unwrap();
         let guard = access::Authorizer::Plain(Arc::new(acl));
         let left_out = NOT_SERVED.iter().map(|(code, _)| *code);
         for request in served().chain(SERVED_DIRECTLY).chain(left_out) {

@@ -1,21 +1,22 @@
-//! GET_BROKER_RUNTIME_INFO (28): the figures that `clusterList`, `brokerStatus` and the dashboard show.
+//! GET_BROKER_RUNTIME_INFO (28): the figures that `clusterList`, `brokerStatus` and the dashboard
+//! show.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::node::metrics::LatencyHistogram;
 use protocol::body::KVTable;
 use protocol::{RemotingCommand, VERSION};
 
 use super::handler::{HandlerResult, ok_json};
 use crate::context::AdminContext;
-use crate::metrics::LatencyHistogram;
 
 /// Name of the version in [`VERSION`], as tools print it.
 const VERSION_DESC: &str = "V4_9_8";
-/// Upstream reports the capacities of its thread pool queues. This broker has no such queues and reports upstream's
-/// defaults.
+/// Upstream reports the capacities of its thread pool queues. This broker has no such queues and
+/// reports upstream's defaults.
 const CAPACITIES: [(&str, &str); 6] = [
     ("sendThreadPoolQueueCapacity", "10000"),
     ("pullThreadPoolQueueCapacity", "100000"),
@@ -24,7 +25,8 @@ const CAPACITIES: [(&str, &str); 6] = [
     ("ackThreadPoolQueueCapacity", "100000"),
     ("EndTransactionThreadPoolQueueCapacity", "100000"),
 ];
-/// Figures of upstream parts that this broker does not have. Tools expect the keys, so they are reported as 0.
+/// Figures of upstream parts that this broker does not have. Tools expect the keys, so they are
+/// reported as 0.
 const ZEROS: [&str; 15] = [
     "dispatchMaxBuffer",
     "pageCacheLockTimeMills",
@@ -90,7 +92,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     put("brokerActive", is_active.to_string());
 
     // Our own key: the text of `/readyz`, for tools that cannot reach the HTTP port.
-    if let Err(reason) = remoting::http::HealthCheck::ready(&*context.status) {
+    if let Err(reason) = context.ready() {
         put("notReady", reason);
     }
     if let Some(group) = context.group.get() {
@@ -211,7 +213,8 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
 }
 
 /// Upstream's classes for the duration of a put, with their upper limits in microseconds
-/// (`PUT_MESSAGE_ENTIRE_TIME_MAX_DESC`). Upstream measures in milliseconds, so its first class is "below one".
+/// (`PUT_MESSAGE_ENTIRE_TIME_MAX_DESC`). Upstream measures in milliseconds, so its first class is
+/// "below one".
 const PUT_TIME_CLASSES: [(&str, u64); 13] = [
     ("[<=0ms]", 1_000),
     ("[0~10ms]", 10_000),

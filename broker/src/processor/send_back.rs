@@ -1,16 +1,18 @@
-//! CONSUMER_SEND_MSG_BACK (36): a consumer returns a message that it could not handle. The message goes to the group's
-//! retry topic, with a longer delay each time, and finally to the dead-letter topic.
+//! CONSUMER_SEND_MSG_BACK (36): a consumer returns a message that it could not handle. The message
+//! goes to the group's retry topic, with a longer delay each time, and finally to the dead-letter
+//! topic.
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{SCHEDULE_TOPIC, perm};
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{RecordView, find_property, property};
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
-use crate::BrokerState;
 use crate::messaging::inner::{self, InnerMessage};
 use crate::messaging::retries::retry_properties;
-use crate::topic::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX, SCHEDULE_TOPIC, perm};
 
 /// From this client version on, the request's own `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_WITH_MAX_RECONSUME_TIMES: i32 = 121;
@@ -101,8 +103,8 @@ pub(crate) fn consumer_send_msg_back(
         )?;
     }
     if !target.is_registered() && !broker.metadata.agreement.is_shared() {
-        // The topic may be new. It must be on disk before a message is stored in it, or the broker would not know the
-        // topic after a crash.
+        // The topic may be new. It must be on disk before a message is stored in it, or the broker
+        // would not know the topic after a crash.
         broker.metadata.saver.flush();
     }
     let queue_id = random_queue(if is_dead {

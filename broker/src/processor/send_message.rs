@@ -1,11 +1,14 @@
 //! SEND_MESSAGE (10), SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320): translates requests for
 //! [`put`](crate::messaging::put) and its results into answers.
 //!
-//! A message is appended to the log's memory while its request is read. [`finish`] then writes the messages of all
-//! requests of one socket read together, and sends the responses.
+//! A message is appended to the log's memory while its request is read. [`finish`] then writes the
+//! messages of all requests of one socket read together, and sends the responses.
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::ack::{AckLevel, AckPayload, PendingAck, SendAck};
+use broker_core::metadata::topic::Topic;
 use bytes::BytesMut;
 use protocol::request_code;
 use protocol::send::SendHeader;
@@ -14,13 +17,10 @@ use remoting::server::RequestView;
 
 use super::handler::RequestError;
 use super::{ConnectionState, pop};
-use crate::BrokerState;
-use crate::ack::{AckLevel, AckPayload, PendingAck, SendAck};
 use crate::messaging::group_commit::{self, AckWriter};
 use crate::messaging::put::{
     AppendedMessage, MessageAppender, MessageHandle, ProducerRequest, ResolvedTopic,
 };
-use crate::topic::Topic;
 
 /// First client version whose `maxReconsumeTimes` is used (V3_4_9).
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
@@ -33,8 +33,8 @@ pub(super) fn send(
     request: &RequestView<'_>,
     out: &mut BytesMut,
 ) {
-    // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would change their
-    // reference counts for each message.
+    // `config` and `topics` are taken out of `local` and put back below. Cloning the `Arc`s would
+    // change their reference counts for each message.
     let config = local.config.take().unwrap_or_else(|| broker.node.config());
     let table = local
         .topics
@@ -120,8 +120,9 @@ fn queue_ack(
     }
 }
 
-/// Writes all messages of one socket read together, then sends the responses that need not wait any longer. On a worker
-/// thread of the broker's own runtime, both happen at the end of its [turn](turn), for all connections that it served.
+/// Writes all messages of one socket read together, then sends the responses that need not wait any
+/// longer. On a worker thread of the broker's own runtime, both happen at the end of its
+/// [turn](turn), for all connections that it served.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -147,8 +148,9 @@ pub(super) fn finish(
     round.end();
 }
 
-/// Sends the response of a message whose topic was just created. Like upstream, it first waits until the topic is saved
-/// and registered at the name servers. Other requests of the connection need not wait.
+/// Sends the response of a message whose topic was just created. Like upstream, it first waits
+/// until the topic is saved and registered at the name servers. Other requests of the connection
+/// need not wait.
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -158,8 +160,8 @@ fn respond_when_registered(
 ) {
     let (broker, connection) = (Arc::clone(broker), Arc::clone(connection));
     tokio::spawn(async move {
-        // In a dledger group the message is behind its topic in the same log. If the topic's outcome is unknown, so is
-        // the message's, and the message's response reports it.
+        // In a dledger group the message is behind its topic in the same log. If the topic's
+        // outcome is unknown, so is the message's, and the message's response reports it.
         let _ = broker
             .wait_for_metadata(broker.metadata.agreement.current_version())
             .await;

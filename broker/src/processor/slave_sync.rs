@@ -1,25 +1,28 @@
-//! Tables that slaves copy from their master, and the state of replication (upstream `AdminBrokerProcessor`).
+//! Tables that slaves copy from their master, and the state of replication (upstream
+//! `AdminBrokerProcessor`).
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
 use protocol::RemotingCommand;
 
 use super::consumer_manage::knows_offsets;
 use super::handler::{HandlerResult, RequestError, ok, ok_json, ok_text};
-use crate::BrokerState;
-use crate::{ha, slave};
+use crate::ha;
+use crate::ha::metadata_sync;
 
-/// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed it.
+/// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed
+/// it.
 const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame; all others get the
-/// whole table.
+/// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame;
+/// all others get the whole table.
 pub(crate) fn get_all_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> HandlerResult {
     knows_offsets(broker)?;
-    let Some(after) = request.ext(slave::OFFSETS_AFTER) else {
+    let Some(after) = request.ext(metadata_sync::OFFSETS_AFTER) else {
         return ok_text(broker.metadata.offsets.encode());
     };
     let (text, last) = broker
@@ -28,23 +31,24 @@ pub(crate) fn get_all_consumer_offset(
         .encode_after(after, OFFSET_PAGE_BYTES);
     let response = ok_text(text)?;
     Ok(match last {
-        Some(last) => response.with_ext(slave::OFFSETS_AFTER, last),
+        Some(last) => response.with_ext(metadata_sync::OFFSETS_AFTER, last),
         None => response,
     })
 }
 
-/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for the position below which all delivered messages lie.
+/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for the position below which all delivered
+/// messages lie.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> HandlerResult {
     let response = ok_text(broker.schedule.encode_for_slaves())?;
-    if request.ext(slave::DELIVERED_BELOW).is_none() {
+    if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
     }
     // Must be read after the offsets.
     let below = broker.store.confirm_offset().to_string();
-    Ok(response.with_ext(slave::DELIVERED_BELOW, below))
+    Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, below))
 }
 
 /// GET_TIMER_CHECK_POINT (60): the progress of the delivery of timer messages.
@@ -77,8 +81,9 @@ pub(crate) fn get_all_message_request_mode(
     ok_json(&broker.metadata.request_modes.wrapper())
 }
 
-/// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group changed. This broker asks the name servers at
-/// once who the master is; what follows from that is decided in `acting_master`.
+/// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group changed. This broker asks
+/// the name servers at once who the master is; what follows from that is decided in
+/// `acting_master`.
 pub(crate) fn notify_min_broker_id_change(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::topic::{validate_config, validate_name};
+use broker_core::node::role::ReplicaRole;
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, TopicConfig, TopicFilterType, TopicList, TopicOffset,
     TopicStatsTable,
@@ -11,10 +14,7 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{
     ExtFieldAccess, HandlerResult, RequestError, body, invalid, ok, ok_json, ok_keyed, page,
 };
-use crate::BrokerState;
 use crate::messaging::retries::pop_retry_topics;
-use crate::role::ReplicaRole;
-use crate::topic::{validate_config, validate_name};
 
 /// UPDATE_AND_CREATE_TOPIC (17).
 pub(crate) fn update_and_create_topic(
@@ -81,8 +81,9 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 
 /// DELETE_TOPIC_IN_BROKER (215). Removes files, so it may block.
 ///
-/// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and stops at the first error.
-/// So a slave accepts the request. It does nothing, because it copies the deletion from its master.
+/// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and
+/// stops at the first error. So a slave accepts the request. It does nothing, because it copies the
+/// deletion from its master.
 pub(crate) fn delete_topic(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     match broker.node.role.current().role {
         ReplicaRole::Master => {}
@@ -123,7 +124,8 @@ pub(super) fn delete_topics(
         }
     }
     if agreement.is_shared() {
-        // Each member of the group deletes the topic's queues and offsets when the deletion is committed.
+        // Each member of the group deletes the topic's queues and offsets when the deletion is
+        // committed.
         broker.pools.blocking.wait(agreement.wait_committed(now))?;
     }
     Ok(())
@@ -228,7 +230,8 @@ pub(crate) fn get_topic_stats_info(
     ok_keyed(request, &table)
 }
 
-/// Topic attributes in the form that 5.x tools send: `+key=value` sets, `-key` removes, separated by commas.
+/// Topic attributes in the form that 5.x tools send: `+key=value` sets, `-key` removes, separated
+/// by commas.
 mod attributes {
     use std::collections::BTreeMap;
 
@@ -240,7 +243,8 @@ mod attributes {
         check: fn(&str) -> Result<(), String>,
     }
 
-    /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in upstream's order.
+    /// The attributes of upstream `TopicAttributes`. Error texts list the allowed values in
+    /// upstream's order.
     const TOPIC_ATTRIBUTES: [TopicAttributeSpec; 4] = [
         TopicAttributeSpec {
             name: "queue.type",
@@ -302,8 +306,8 @@ mod attributes {
         map.iter().map(change).collect::<Vec<_>>().join(",")
     }
 
-    /// Applies a change to the attributes (upstream `AttributeUtil.alterCurrentAttributes`). `current` is `None` for a
-    /// new topic. An empty change alters nothing.
+    /// Applies a change to the attributes (upstream `AttributeUtil.alterCurrentAttributes`).
+    /// `current` is `None` for a new topic. An empty change alters nothing.
     pub(super) fn alter(
         current: Option<AttributeMap>,
         change: &str,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
+use broker_core::ack::{AckPayload, PendingAck};
 use bytes::BytesMut;
 use protocol::header::EndTransactionRequestHeader;
 use protocol::message::{MessageId, RecordView};
@@ -13,18 +15,17 @@ use remoting::server::RequestView;
 use super::deferred::{self, DeferredReply};
 use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok};
 use super::{ConnectionState, busy};
-use crate::BrokerState;
-use crate::ack::{AckPayload, PendingAck};
 use crate::messaging::half_queue;
 use crate::messaging::put::MessageAppender;
 use crate::messaging::transactions::{HalfMessage, TransactionDecision};
 
-/// How long an END_TRANSACTION waits until the table of half messages has been read. After that it fails, and the
-/// producer will be asked again.
+/// How long an END_TRANSACTION waits until the table of half messages has been read. After that it
+/// fails, and the producer will be asked again.
 const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at once; otherwise on a
-/// thread that may block. The response waits for the log like the response to a send.
+/// Serves END_TRANSACTION. Usually the half message is in memory, and the request is served at
+/// once; otherwise on a thread that may block. The response waits for the log like the response to
+/// a send.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -69,8 +70,8 @@ pub(super) fn end_transaction(
     }
 }
 
-/// Serves END_TRANSACTION if the half message must be read from disk, or if the table of half messages has not been
-/// read yet.
+/// Serves END_TRANSACTION if the half message must be read from disk, or if the table of half
+/// messages has not been read yet.
 fn end_transaction_slow(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -134,8 +135,8 @@ impl EndTransactionJob {
         })
     }
 
-    /// Appends the commit or rollback. The caller must write the log, and send the response when the log has reached the
-    /// returned level.
+    /// Appends the commit or rollback. The caller must write the log, and send the response when
+    /// the log has reached the returned level.
     fn end(
         &self,
         putter: &MessageAppender<'_>,
@@ -162,8 +163,8 @@ fn not_found() -> RequestError {
     RequestError::system_error("Find prepared transaction message failed")
 }
 
-/// RESUME_CHECK_HALF_MESSAGE (323): puts a half message back, so that its checks start again. It usually comes from
-/// TRANS_CHECK_MAX_TIME_TOPIC.
+/// RESUME_CHECK_HALF_MESSAGE (323): puts a half message back, so that its checks start again. It
+/// usually comes from TRANS_CHECK_MAX_TIME_TOPIC.
 pub(crate) fn resume_check_half_message(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

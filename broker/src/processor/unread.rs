@@ -1,18 +1,19 @@
-//! GET_UNREAD_MESSAGES (20201): what would be missing if this broker were removed. The operator asks this before it
-//! removes a broker group.
+//! GET_UNREAD_MESSAGES (20201): what would be missing if this broker were removed. The operator
+//! asks this before it removes a broker group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::metadata::subscription::is_system_group;
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, Topic};
+use broker_core::pop::PopSource;
 use protocol::RemotingCommand;
 use protocol::body::{UnreadByGroup, UnreadMessages};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use super::consumption::subscribed_topic;
 use super::handler::{HandlerResult, RequestError, ok_json};
-use crate::BrokerState;
-use crate::leases::PopSource;
-use crate::subscription::is_system_group;
-use crate::topic::{RETRY_GROUP_TOPIC_PREFIX, TRANS_HALF_TOPIC, Topic};
 
 /// Opens the queues of all topics, so it may block.
 pub(crate) fn get_unread_messages(
@@ -42,8 +43,9 @@ pub(crate) fn get_unread_messages(
 
 type TopicsByGroup = BTreeMap<String, BTreeSet<String>>;
 
-/// The topics that each consumer group reads: those with committed offsets, those that its members have subscribed to,
-/// and its retry topic. Groups of tools and brokers read nothing that anybody waits for.
+/// The topics that each consumer group reads: those with committed offsets, those that its members
+/// have subscribed to, and its retry topic. Groups of tools and brokers read nothing that anybody
+/// waits for.
 fn topics_by_group(broker: &BrokerState) -> TopicsByGroup {
     let mut reading = TopicsByGroup::new();
     for group in broker.metadata.groups.names() {
@@ -82,7 +84,8 @@ fn original<'a>(broker: &BrokerState, group: &str, retries: &'a str) -> Option<&
         .find(|topic| broker.metadata.topics.get(topic).is_some())
 }
 
-/// A topic that the group reads. Nobody subscribes to the retries of popped messages: they come with their topic.
+/// A topic that the group reads. Nobody subscribes to the retries of popped messages: they come
+/// with their topic.
 fn topic_of(broker: &BrokerState, group: &str, name: &str) -> Option<Arc<Topic>> {
     match original(broker, group, name) {
         Some(popped) => {
@@ -116,20 +119,23 @@ fn by_groups(broker: &BrokerState, reading: &TopicsByGroup) -> Vec<UnreadByGroup
     unread
 }
 
-/// Messages that were popped count until they are acknowledged, because the committed offset stays before them.
+/// Messages that were popped count until they are acknowledged, because the committed offset stays
+/// before them.
 fn unread_of(broker: &BrokerState, group: &str, topic: &Topic) -> i64 {
     let (offsets, name) = (&broker.metadata.offsets, topic.name());
     let of_queue = |queue_id| {
         let (min, max) = range(broker, name, queue_id);
         let committed = offsets.query(group, name, queue_id);
-        // A group that starts at the end of a queue commits nothing until the first message arrives.
+        // A group that starts at the end of a queue commits nothing until the first message
+        // arrives.
         let read = committed.or_else(|| offsets.query_pull_offset(group, name, queue_id));
         (max - read.unwrap_or(min).max(min)).max(0)
     };
     queues(topic).map(of_queue).sum()
 }
 
-/// Topics with messages that nobody reads. In a compacted topic, they are a state that later consumers need.
+/// Topics with messages that nobody reads. In a compacted topic, they are a state that later
+/// consumers need.
 fn read_by_nobody(broker: &BrokerState, reading: &TopicsByGroup) -> BTreeMap<String, i64> {
     let read: BTreeSet<&String> = reading.values().flatten().collect();
     let (topics, mut unread) = (&broker.metadata.topics, BTreeMap::new());

@@ -1,8 +1,14 @@
-//! Requests of the tools for the users of 5.3 and their permissions: 3001 to 3010 (upstream `AdminBrokerProcessor`).
+//! Requests of the tools for the users of 5.3 and their permissions: 3001 to 3010 (upstream
+//! `AdminBrokerProcessor`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use broker_core::BrokerState;
+use broker_core::access::AccessDenied;
+use broker_core::access::users::{User, UserType, name_of};
+use broker_core::metadata::users::UserChangeError;
+use broker_core::node::role::ReplicaRole;
 use protocol::body::{AclInfo, UserInfo};
 use protocol::{HeaderView, RemotingCommand, frame, request_code, response_code};
 use remoting::signature::{ACCESS_KEY, SignedRequest};
@@ -10,13 +16,7 @@ use remoting::{ClientConfig, RemotingClient};
 
 use super::access;
 use super::handler::{ExtFieldAccess as _, HandlerResult, RequestError, body, ok, ok_json};
-use crate::BrokerState;
-use crate::access::AccessDenied;
-use crate::access::users::{User, UserType, name_of};
-use crate::ha::peer;
-use crate::role::ReplicaRole;
-use crate::slave;
-use crate::users::UserChangeError;
+use crate::ha::{metadata_sync, peer};
 
 /// Size of one part of the response to slaves, in bytes. The last user may exceed it.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
@@ -34,8 +34,8 @@ fn wrong(reason: String) -> RequestError {
     UserChangeError::Wrong(reason).into()
 }
 
-/// Makes a change, and answers when it is safe. `mqadmin -c` sends each change to the master and to its slaves in any
-/// order. So a slave passes it on, and the master accepts it a second time.
+/// Makes a change, and answers when it is safe. `mqadmin -c` sends each change to the master and to
+/// its slaves in any order. So a slave passes it on, and the master accepts it a second time.
 pub(super) async fn change(
     broker: Arc<BrokerState>,
     from: SocketAddr,
@@ -57,7 +57,9 @@ pub(super) async fn change(
                 ..ClientConfig::default()
             });
             let master = peer::main_address(&broker.node.client(), &broker, master).await;
-            let response = client.invoke(&master, request, slave::CALL_TIMEOUT).await;
+            let response = client
+                .invoke(&master, request, metadata_sync::CALL_TIMEOUT)
+                .await;
             response.map_err(|error| {
                 RequestError::system_error(format!(
                     "this broker is a slave, and its master {master} did not answer: {error}"
@@ -96,7 +98,8 @@ fn check_rank<'a>(
     request: &RemotingCommand,
     rows: impl IntoIterator<Item = &'a User>,
 ) -> Result<(), String> {
-    // Before users are checked, those of the configuration are there already. Nobody else may prepare a way in.
+    // Before users are checked, those of the configuration are there already. Nobody else may
+    // prepare a way in.
     let raw = &broker.node.settings.raw;
     let is_open = !raw.authentication_enabled
         && raw.init_authentication_user.0.is_empty()
@@ -209,7 +212,8 @@ fn edit(
     ok()
 }
 
-/// AUTH_GET_USER (3004). The response to an unknown name has no body. Only super users see passwords.
+/// AUTH_GET_USER (3004). The response to an unknown name has no body. Only super users see
+/// passwords.
 pub(super) fn get_user(broker: &Arc<BrokerState>, request: &RemotingCommand) -> HandlerResult {
     let name = request.text("username")?;
     match broker.metadata.users.find(name) {
@@ -263,8 +267,9 @@ pub(super) fn list_acls(broker: &Arc<BrokerState>, request: &RemotingCommand) ->
     }
 }
 
-/// All users with passwords and permissions, in parts that fit into a frame. The slave needs a super user for this
-/// (`innerClientAuthenticationCredentials`). The response has no body if the slave knows this version.
+/// All users with passwords and permissions, in parts that fit into a frame. The slave needs a
+/// super user for this (`innerClientAuthenticationCredentials`). The response has no body if the
+/// slave knows this version.
 pub(super) fn all_for_slaves(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -274,14 +279,14 @@ pub(super) fn all_for_slaves(
     }
     let users = &broker.metadata.users;
     let version = serde_json::to_string(&users.data_version()).unwrap_or_default();
-    if request.ext(slave::KNOWN_VERSION) == Some(&version) {
+    if request.ext(metadata_sync::KNOWN_VERSION) == Some(&version) {
         return ok();
     }
-    let after = request.text_or_blank(slave::USERS_AFTER);
+    let after = request.text_or_blank(metadata_sync::USERS_AFTER);
     let (part, last) = users.page_after(after, USER_PAGE_BYTES);
     let response = ok_json(&part)?;
     Ok(match last {
-        Some(last) => response.with_ext(slave::USERS_AFTER, last),
+        Some(last) => response.with_ext(metadata_sync::USERS_AFTER, last),
         None => response,
     })
 }

@@ -1,7 +1,8 @@
-//! Measures the speed of appends: `cargo run --release -p store --example append -- [body bytes] [messages]`.
+//! Measures the speed of appends: `cargo run --release -p store --example append -- [body bytes]
+//! [messages]`.
 //!
-//! One and two threads append and call `drive` after every batch, as a broker's connections do. Afterwards, the
-//! messages are read from memory, 32 at a time.
+//! One and two threads append and call `drive` after every batch, as a broker's connections do.
+//! Afterwards, the messages are read from memory, 32 at a time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

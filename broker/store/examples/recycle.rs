@@ -1,7 +1,9 @@
-//! Compares ways to create a log file: `cargo run --release -p store --example recycle -- [directory] [MiB] [appends]`.
+//! Compares ways to create a log file: `cargo run --release -p store --example recycle --
+//! [directory] [MiB] [appends]`.
 //!
-//! For each way it prints the time to prepare the file, and the time of an append of 1 KiB with `fdatasync`. All ways
-//! are measured three times, in turns. `docs/adr/0001-segments-are-not-recycled.md` uses these results.
+//! For each way it prints the time to prepare the file, and the time of an append of 1 KiB with
+//! `fdatasync`. All ways are measured three times, in turns.
+//! `docs/adr/0001-segments-are-not-recycled.md` uses these results.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -1,5 +1,5 @@
-//! Measures how long a store takes to open. `restart fill DIR QUEUES MESSAGES` creates a store and ends as if killed,
-//! `restart open DIR` opens it.
+//! Measures how long a store takes to open. `restart fill DIR QUEUES MESSAGES` creates a store and
+//! ends as if killed, `restart open DIR` opens it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The store's clock. Tests inject their own.
 //!
-//! There are two clocks. The wall clock gives timestamps, but it can be set forward or back while a broker runs.
-//! Waiting times, expiry and measurements use the monotonic clock.
+//! There are two clocks. The wall clock gives timestamps, but it can be set forward or back while a
+//! broker runs. Waiting times, expiry and measurements use the monotonic clock.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -10,10 +10,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const MONOTONIC_BEGIN: Duration = Duration::from_hours(24);
 
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since the epoch, used as the records' store timestamp. For durations use [`Clock::monotonic`].
+    /// Milliseconds since the epoch, used as the records' store timestamp. For durations use
+    /// [`Clock::monotonic`].
     fn now_ms(&self) -> i64;
-    /// Time since a moment before the process started; nobody can set this clock. Its return type differs from that of
-    /// [`Clock::now_ms`], so that the two cannot be confused.
+    /// Time since a moment before the process started; nobody can set this clock. Its return type
+    /// differs from that of [`Clock::now_ms`], so that the two cannot be confused.
     fn monotonic(&self) -> Duration {
         static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
         MONOTONIC_BEGIN + BEGAN.elapsed()
@@ -50,8 +51,8 @@ pub(crate) struct ClockStepDetector {
 const SMALLEST_STEP_MS: i64 = 60_000;
 
 impl ClockStepDetector {
-    /// Returns how far the clock was set forward since the last call. A negative result means that earlier steps
-    /// forward were undone; steps back beyond them are not reported.
+    /// Returns how far the clock was set forward since the last call. A negative result means that
+    /// earlier steps forward were undone; steps back beyond them are not reported.
     pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
         let monotonic = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
         let difference = now_ms.saturating_sub(monotonic);

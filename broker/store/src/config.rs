@@ -12,8 +12,8 @@ pub enum FlushDiskType {
 /// Settings for the Raft log of a dledger group, in which every entry is a [`Frame`](crate::Frame).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogConfig {
-    /// The group has committed at least everything below this position. Queues show nothing beyond it until
-    /// `advance_confirm` is called.
+    /// The group has committed at least everything below this position. Queues show nothing beyond
+    /// it until `advance_confirm` is called.
     pub committed: u64,
 }
 
@@ -24,8 +24,8 @@ pub struct StoreConfig {
     pub root: PathBuf,
     /// `storePathCommitLog`. Default: `<root>/commitlog`.
     pub commit_log_path: Option<PathBuf>,
-    /// If set, the log is a Raft log: each append is one frame, and consumers see only committed messages. Default:
-    /// none.
+    /// If set, the log is a Raft log: each append is one frame, and consumers see only committed
+    /// messages. Default: none.
     pub frames: Option<RaftLogConfig>,
     /// `mappedFileSizeCommitLog`. Default: 1 GiB.
     pub segment_size: u64,
@@ -38,12 +38,14 @@ pub struct StoreConfig {
     pub flush_least_pages: u32,
     /// `flushCommitLogThoroughInterval`. Default: 10 s.
     pub flush_thorough_interval: Duration,
-    /// With ASYNC_FLUSH, writing to disk starts early when this many bytes are waiting. Default: 16 MiB.
-    pub write_back_bytes: u64,
-    /// Appends fail with `Busy` when more than this many bytes are written but not flushed. Default: 256 MiB.
-    pub max_unflushed_bytes: u64,
-    /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when needed. Default: 32
+    /// With ASYNC_FLUSH, writing to disk starts early when this many bytes are waiting. Default: 16
     /// MiB.
+    pub write_back_bytes: u64,
+    /// Appends fail with `Busy` when more than this many bytes are written but not flushed.
+    /// Default: 256 MiB.
+    pub max_unflushed_bytes: u64,
+    /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when
+    /// needed. Default: 32 MiB.
     pub tail_ring_bytes: usize,
     /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
     pub max_message_size: usize,
@@ -83,13 +85,16 @@ pub struct StoreConfig {
     pub access_message_in_memory_max_ratio: u8,
     /// `dataReadAheadEnable`. Default: true.
     pub read_ahead: bool,
-    /// `offsetCheckInSlave` on a slave: with false, offsets outside the queue are not corrected. Default: true.
+    /// `offsetCheckInSlave` on a slave: with false, offsets outside the queue are not corrected.
+    /// Default: true.
     pub correct_offsets: bool,
-    /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name. Default: false.
+    /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name.
+    /// Default: false.
     pub light_queues: bool,
     /// `maxLmqConsumeQueueNum`. Default: 20,000.
     pub max_light_queues: usize,
-    /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times from it.
+    /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
+    /// from it.
     pub delay_levels_ms: Vec<i64>,
 }
 

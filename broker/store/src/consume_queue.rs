@@ -1,9 +1,12 @@
 //! ConsumeQueue: for each queue, a list of 20-byte units that point into the CommitLog.
 //!
-//! A background thread writes new units to the queue's files. Units stay in memory as long as the records they point to
-//! are in the in-memory tail of the log ([`crate::ring`]). Files are sparse, have a fixed length and are never mapped;
-//! the number of open files is limited. The directories are listed at start, but a queue's files are read only when the
-//! queue is first used.
+//! A background thread writes new units to the queue's files. Units stay in memory as long as the
+//! records they point to are in the in-memory tail of the log ([`crate::commit_log::ring`]). Files
+//! are sparse, have a fixed length and are never mapped; the number of open files is limited. The
+//! directories are listed at start, but a queue's files are read only when the queue is first used.
+
+pub(crate) mod lmq_dispatch;
+pub(crate) mod queue_table;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
@@ -14,12 +17,13 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::disk::{Disk, read_full_at, write_all_at, zero_from};
+use crate::commit_log::lmq::is_light_queue;
+use crate::commit_log::record;
+use crate::commit_log::record::{PeekedRecord, StoredRecord};
+use crate::commit_log::segment::{LogSegments, file_name, numbered_files};
+use crate::consume_queue::queue_table::{QueueOffsetRange, QueueOffsetRanges};
 use crate::error::StoreError;
-use crate::lmq::is_light_queue;
-use crate::queue_table::{QueueOffsetRange, QueueOffsetRanges};
-use crate::record::{self, PeekedRecord, StoredRecord};
-use crate::segment::{LogSegments, file_name, numbered_files};
+use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 
 mod files;
 mod load;
@@ -34,20 +38,20 @@ pub(crate) use unit::CqUnit;
 pub(crate) const UNIT: usize = 20;
 /// The queue accepts no records, because its topic is about to be deleted.
 pub(crate) const REFUSED: u8 = 1;
-/// Appends are compared with the newest records of the queue's keys ([`crate::compaction`]).
+/// Appends are compared with the newest records of the queue's keys ([`crate::store::compaction`]).
 pub(crate) const WATCHED: u8 = 2;
 /// Value of `size` in filler units, with which upstream fills a file up to its first real unit
 /// (`ConsumeQueue.fillPreBlank`).
 const FILLER_SIZE: i32 = i32::MAX;
-/// Largest gap in the offsets that is filled with filler units, so that the offsets before it stay readable. Such gaps
-/// come from missing log files.
+/// Largest gap in the offsets that is filled with filler units, so that the offsets before it stay
+/// readable. Such gaps come from missing log files.
 const MAX_FILLER_GAP: i64 = 4 << 20;
 /// Number of files that are checked to find out the file size.
 const SIZE_SAMPLES: usize = 64;
 /// Unit in which the disk writes. A power cut can lose single pages.
 const PAGE: usize = 4096;
-/// From this many changed files on, they are synced with one `syncfs`, which is much faster than single syncs (0.37 s
-/// for 10,000 files).
+/// From this many changed files on, they are synced with one `syncfs`, which is much faster than
+/// single syncs (0.37 s for 10,000 files).
 const SYNCFS_THRESHOLD: usize = 64;
 
 enum QueueSlot {
@@ -68,14 +72,15 @@ pub(crate) struct ConsumeQueueStore {
     disk: Arc<dyn Disk>,
     log: Arc<LogSegments>,
     topics: RwLock<ConsumeQueueTable>,
-    /// Number of light queues ([`crate::lmq`]).
+    /// Number of light queues ([`crate::commit_log::lmq`]).
     light: AtomicUsize,
     next_id: AtomicU64,
     descriptors: Mutex<OpenFileCache>,
     dirty: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
     unwritten: AtomicUsize,
-    /// Units that point to this position or beyond are obsolete. They are removed when their queue is loaded.
+    /// Units that point to this position or beyond are obsolete. They are removed when their queue
+    /// is loaded.
     log_end: AtomicU64,
     /// The least content that queues must have which are not loaded yet.
     expected: Mutex<QueueOffsetRanges>,
@@ -97,7 +102,8 @@ impl ConsumeQueueStore {
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
-        // A truncated file is shorter than the others. So the longest of several files gives the size.
+        // A truncated file is shorter than the others. So the longest of several files gives the
+        // size.
         let (mut looked_at, mut longest) = (0, 0);
         let list = |dir: &Path| -> Result<Vec<(String, PathBuf)>, StoreError> {
             let mut names = Vec::new();
@@ -107,7 +113,8 @@ impl ConsumeQueueStore {
                     .file_type()
                     .map_err(|e| StoreError::io("list", dir, e))?
                     .is_dir();
-                // These directories belong to the file system or a desktop. No topic can have such a name.
+                // These directories belong to the file system or a desktop. No topic can have such
+                // a name.
                 let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
                 if let (true, Ok(name)) = (is_dir, entry.file_name().into_string())
                     && !is_foreign(&name)
@@ -222,8 +229,8 @@ impl ConsumeQueueStore {
             .unwrap_or_default()
     }
 
-    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None` if that requires
-    /// reading its files.
+    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
+    /// if that requires reading its files.
     pub(crate) fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         let topics = self.topics.read();
         let slot = topics
@@ -337,7 +344,8 @@ impl ConsumeQueueStore {
         Ok(all)
     }
 
-    /// Adds a record's unit. Normally its offset is the next one; other offsets occur in recovery and replication.
+    /// Adds a record's unit. Normally its offset is the next one; other offsets occur in recovery
+    /// and replication.
     pub(crate) fn push(
         &self,
         queue: &Arc<ConsumeQueue>,
@@ -359,8 +367,8 @@ impl ConsumeQueueStore {
                 {
                     return Ok(());
                 }
-                // The offset exists already, but with a lower position: the topic was deleted and created again in
-                // between.
+                // The offset exists already, but with a lower position: the topic was deleted and
+                // created again in between.
                 _ => self.truncate_queue(queue, offset)?,
             }
             inner = queue.inner.lock();
@@ -406,7 +414,8 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// After offsets were assigned elsewhere (by recovery or a master), lets local appends continue after them.
+    /// After offsets were assigned elsewhere (by recovery or a master), lets local appends continue
+    /// after them.
     pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
         queue.next.store(queue.max_offset(), Ordering::Relaxed);
     }
@@ -418,8 +427,8 @@ impl ConsumeQueueStore {
         one.first().copied()
     }
 
-    /// Finds the first unit at or after `offset` that is not a filler, and its offset. Fillers have no position in the
-    /// log.
+    /// Finds the first unit at or after `offset` that is not a filler, and its offset. Fillers have
+    /// no position in the log.
     fn record_from(&self, queue: &ConsumeQueue, mut offset: i64) -> Option<(i64, CqUnit)> {
         let mut units = Vec::new();
         let mut step = 1;
@@ -563,8 +572,8 @@ impl ConsumeQueueStore {
     }
 }
 
-/// Binary search: returns the first index in `from..to` for which `holds` is false. `holds` must be true before that
-/// index and false after it.
+/// Binary search: returns the first index in `from..to` for which `holds` is false. `holds` must be
+/// true before that index and false after it.
 pub(crate) fn partition(
     mut from: i64,
     mut to: i64,

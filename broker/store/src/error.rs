@@ -13,7 +13,8 @@ pub enum StoreError {
     },
     #[error("the store {0} is in use by another process")]
     Locked(PathBuf),
-    /// This broker does not support this kind of store. The text says which kind it is and what to do.
+    /// This broker does not support this kind of store. The text says which kind it is and what to
+    /// do.
     #[error("{0}")]
     Unsupported(String),
     /// The files contradict each other, and recovery cannot know which of them is right.
@@ -34,8 +35,8 @@ impl StoreError {
         }
     }
 
-    /// Whether a write found no space on the disk and can be repeated. A failed sync cannot be repeated, because its
-    /// data may be lost.
+    /// Whether a write found no space on the disk and can be repeated. A failed sync cannot be
+    /// repeated, because its data may be lost.
     pub(crate) fn is_disk_full(&self) -> bool {
         let Self::Io { action, source, .. } = self else {
             return false;
@@ -51,11 +52,12 @@ impl StoreError {
 /// Why the store accepts no writes at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotWritableReason {
-    /// The disk is fuller than `diskSpaceWarningLevelRatio`, or a write found no space. The store recovers from this by
-    /// itself.
+    /// The disk is fuller than `diskSpaceWarningLevelRatio`, or a write found no space. The store
+    /// recovers from this by itself.
     #[error("the disk is full: {0}")]
     DiskFull(String),
-    /// A write or fdatasync failed. The broker must be restarted, so that the store recovers from disk.
+    /// A write or fdatasync failed. The broker must be restarted, so that the store recovers from
+    /// disk.
     #[error("the store failed, restart the broker: {0}")]
     Poisoned(String),
     #[error("the store is shut down")]
@@ -66,10 +68,12 @@ pub enum NotWritableReason {
 pub enum PutError {
     #[error(transparent)]
     NotWritable(#[from] NotWritableReason),
-    /// Flow control: the buffer for the end of the log is full, or too many bytes wait to be written to disk.
+    /// Flow control: the buffer for the end of the log is full, or too many bytes wait to be
+    /// written to disk.
     #[error("the store is busy: {0}")]
     Busy(&'static str),
-    /// Only the leader of a group writes to its log, and this member is not the leader at the moment.
+    /// Only the leader of a group writes to its log, and this member is not the leader at the
+    /// moment.
     #[error("this member does not lead its group")]
     NotLeader,
     #[error("record of {size} bytes exceeds {limit}")]

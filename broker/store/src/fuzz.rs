@@ -1,19 +1,20 @@
-//! Tests that read files with random content. The readers must end, must not panic and must not return impossible
-//! results. The fuzzer in `tests/fuzz/` calls these functions without limit, the tests below a limited number of times.
+//! Tests that read files with random content. The readers must end, must not panic and must not
+//! return impossible results. The fuzzer in `tests/fuzz/` calls these functions without limit, the
+//! tests below a limited number of times.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::checkpoint::CheckpointFiles;
 use crate::clock::SystemClock;
-use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT};
-use crate::disk::RealDisk;
-use crate::index_file::{IndexRequest, IndexService, IndexShutdownKind};
-use crate::queue_table;
-use crate::record::{self, PeekedRecord, StoredRecord};
-use crate::segment::{LogSegments, file_name};
+use crate::commit_log::record;
+use crate::commit_log::record::{PeekedRecord, StoredRecord};
+use crate::commit_log::segment::{LogSegments, file_name};
+use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
+use crate::fs::disk::RealDisk;
+use crate::index::{IndexRequest, IndexService, IndexShutdownKind};
+use crate::recovery::checkpoint::CheckpointFiles;
 
 const SEGMENT: u64 = 4096;
 const QUEUE_FILE: u64 = 10 * UNIT as u64;
@@ -63,7 +64,7 @@ fn small_log(dir: &Path) -> (Arc<LogSegments>, Vec<CqUnit>) {
     for offset in 0..20i64 {
         let mut bytes = Vec::new();
         let host = ([127, 0, 0, 1], 10911).into();
-        let fields = record::RecordFields {
+        let fields = crate::store::encoder::RecordFields {
             topic: "t",
             queue_id: 0,
             flag: 0,
@@ -76,7 +77,7 @@ fn small_log(dir: &Path) -> (Arc<LogSegments>, Vec<CqUnit>) {
             body: b"body",
             properties: b"",
         };
-        let mut encoded = record::EncodedRecord::new(&fields);
+        let mut encoded = crate::store::encoder::EncodedRecord::new(&fields);
         let position = offset as u64 * encoded.size as u64;
         encoded.write(offset, position, 1_000, |piece| {
             bytes.extend_from_slice(piece)
@@ -92,7 +93,8 @@ fn small_log(dir: &Path) -> (Arc<LogSegments>, Vec<CqUnit>) {
     (log, units)
 }
 
-/// Reads the files of one queue. The first byte selects their number and start position, the rest is their content.
+/// Reads the files of one queue. The first byte selects their number and start position, the rest
+/// is their content.
 pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
@@ -139,7 +141,7 @@ pub fn queue(bytes: &[u8]) {
         let _ = queues.units(&queue, offset, 7, &mut read);
         assert!(read.len() <= 7);
     }
-    let found = crate::recovery::scan(&log, 0, log_end, |_, _, _| Ok(()));
+    let found = crate::commit_log::scan::scan(&log, 0, log_end, |_, _, _| Ok(()));
     assert_eq!(
         found.ok(),
         Some(log_end),
@@ -231,7 +233,8 @@ pub fn checkpoint(bytes: &[u8]) {
     assert_eq!((read, own), (checkpoint, Some(offsets)));
 }
 
-/// Creates a temporary directory, in memory if possible, because a fuzzer creates thousands per second.
+/// Creates a temporary directory, in memory if possible, because a fuzzer creates thousands per
+/// second.
 fn temp_dir() -> tempfile::TempDir {
     let shared = Path::new("/dev/shm");
     let made = if shared.is_dir() {

@@ -1,7 +1,9 @@
-//! For backups: reads the log of a store that a broker may be using, and cuts the log of a restored store.
+//! For backups: reads the log of a store that a broker may be using, and cuts the log of a restored
+//! store.
 //!
-//! The log of a dledger group is saved as far as this member knows that it is committed, so no later leader can replace
-//! it. The file `offsets` says this: only committed entries enter the queues.
+//! The log of a dledger group is saved as far as this member knows that it is committed, so no
+//! later leader can replace it. The file `offsets` says this: only committed entries enter the
+//! queues.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,20 +12,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::checkpoint::{OffsetsReadResult, RecoveryOffsets};
-use crate::disk::{RealDisk, read_full_at, write_all_at};
+use crate::commit_log::frame::{
+    COMPACTED_FILE, EntryId, FRAME_HEADER, RaftFrame, write_compacted_mark,
+};
+use crate::commit_log::record;
+use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
+use crate::commit_log::segment::{LogSegments, common_size, file_name, numbered_files};
 use crate::error::StoreError;
-use crate::flush_mark::FlushMarkState;
-use crate::frame::{COMPACTED_FILE, EntryId, FRAME_HEADER, RaftFrame, write_compacted_mark};
-use crate::record::{self, STORE_TIMESTAMP_HEAD};
-use crate::segment::{LogSegments, common_size, file_name, numbered_files};
+use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
+use crate::recovery::checkpoint::{OffsetsReadResult, RecoveryOffsets};
+use crate::recovery::flush_mark::FlushMarkState;
 
 const READ_ATTEMPTS: usize = 20;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How the names of the directories begin that contain the log of a member of a dledger group.
 const MEMBER: &str = "dledger-";
-/// This file in the directory of a dledger log says that the log was restored, and that no member has begun with it yet.
+/// This file in the directory of a dledger log says that the log was restored, and that no member
+/// has begun with it yet.
 pub const RESTORED: &str = "restored";
 /// The term of all entries of a restored log. Terms of the new group are higher.
 const RESTORED_TERM: u64 = 1;
@@ -41,8 +47,8 @@ pub struct ReadOnlyCommitLog {
 pub struct LogExtent {
     /// Size of each file, or 0 if there is none yet.
     pub segment_size: u64,
-    /// From the first file on, without gaps, up to the position that is synced to disk and, in a dledger group,
-    /// committed. So nothing in this range can be replaced by other messages.
+    /// From the first file on, without gaps, up to the position that is synced to disk and, in a
+    /// dledger group, committed. So nothing in this range can be replaced by other messages.
     pub range: Range<u64>,
 }
 
@@ -99,8 +105,8 @@ impl ReadOnlyCommitLog {
         &self.dir
     }
 
-    /// `committed` is a position up to which the log of a dledger group is known to be committed. The store itself may not
-    /// know that yet. Any other log ignores it.
+    /// `committed` is a position up to which the log of a dledger group is known to be committed.
+    /// The store itself may not know that yet. Any other log ignores it.
     pub fn extent(&self, committed: u64) -> Result<LogExtent, StoreError> {
         let mut files = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
@@ -197,8 +203,8 @@ impl ReadOnlyCommitLog {
     }
 }
 
-/// Removes the messages that were stored after `until_ms` from a log that no broker uses and that ends at `end`. Also
-/// removes an incomplete message at the end. Returns the new end.
+/// Removes the messages that were stored after `until_ms` from a log that no broker uses and that
+/// ends at `end`. Also removes an incomplete message at the end. Returns the new end.
 pub fn truncate_log(
     dir: &Path,
     segment_size: u64,
@@ -223,7 +229,7 @@ pub fn truncate_log(
         }
     }
     let mut cut = None;
-    let scanned = crate::recovery::scan(&log, from, end, |position, record, _| {
+    let scanned = crate::commit_log::scan::scan(&log, from, end, |position, record, _| {
         let is_late = until_ms.is_some_and(|until| record.store_timestamp > until);
         if is_late || position + record.size as u64 > end {
             cut = cut.or(Some(position));
@@ -239,14 +245,17 @@ pub fn truncate_log(
     Ok(new_end)
 }
 
-/// Makes the restored log of a dledger group the beginning of a new group. The log ends at `end`, and no broker uses it.
-/// Removes what was stored after `until_ms`, and an incomplete entry at the end. Returns the new end.
+/// Makes the restored log of a dledger group the beginning of a new group. The log ends at `end`,
+/// and no broker uses it. Removes what was stored after `until_ms`, and an incomplete entry at the
+/// end. Returns the new end.
 ///
-/// - Only messages have a time. Changes of topics, groups and users stay if a message behind them stays, or if they end at
-///   `known` or before: so far went the log at that time.
-/// - All entries get the same term, which is lower than those of the new group. So two members agree about an entry of the
-///   old group wherever their backups end, and never mistake it for one of the new group.
-/// - Changes of the old group's members become empty entries. The new group has the members of its own configuration.
+/// - Only messages have a time. Changes of topics, groups and users stay if a message behind them
+///   stays, or if they end at `known` or before: so far went the log at that time.
+/// - All entries get the same term, which is lower than those of the new group. So two members
+///   agree about an entry of the old group wherever their backups end, and never mistake it for one
+///   of the new group.
+/// - Changes of the old group's members become empty entries. The new group has the members of its
+///   own configuration.
 pub fn init_dledger_group(
     dir: &Path,
     segment_size: u64,

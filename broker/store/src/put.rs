@@ -12,7 +12,8 @@ use crate::consume_queue::ConsumeQueue;
 pub enum TagsCode {
     /// Java's `String.hashCode` of TAGS, sign-extended; 0 without tags.
     Hash(i64),
-    /// For SCHEDULE_TOPIC_XXXX: the due time, which is the store timestamp plus this many milliseconds.
+    /// For SCHEDULE_TOPIC_XXXX: the due time, which is the store timestamp plus this many
+    /// milliseconds.
     DelayMs(i64),
 }
 
@@ -59,7 +60,8 @@ pub struct AppendedRecord {
     pub size: u32,
 }
 
-/// Result of an append. The messages are written, durable or visible when the corresponding watermark reaches `end`.
+/// Result of an append. The messages are written, durable or visible when the corresponding
+/// watermark reaches `end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendResult {
     /// Position of the first record.
@@ -82,8 +84,8 @@ pub struct MessageArrival {
     pub size: u32,
     pub tags_code: i64,
     pub store_timestamp: i64,
-    /// False for half messages and rollbacks of transactions. They are in the log but in no queue, and listeners do not
-    /// get them.
+    /// False for half messages and rollbacks of transactions. They are in the log but in no queue,
+    /// and listeners do not get them.
     pub(crate) in_queue: bool,
     pub(crate) key_hashes: SmallVec<[i32; 2]>,
 }

@@ -1,33 +1,36 @@
 //! Recovery at start: finds the end of the log, and makes queues and index match it.
 //!
-//! Only the log is always right; everything else can be rebuilt from it. Reading starts at our own `offsets`, if they
-//! match the checkpoint. After a restart of the machine only their synced part is used. Without valid offsets, the
-//! start follows upstream's rules (`CommitLog.recoverNormally` and `recoverAbnormally`).
+//! Only the log is always right; everything else can be rebuilt from it. Reading starts at our own
+//! `offsets`, if they match the checkpoint. After a restart of the machine only their synced part
+//! is used. Without valid offsets, the start follows upstream's rules (`CommitLog.recoverNormally`
+//! and `recoverAbnormally`).
 //!
-//! The log ends at the first position without a valid record. If the log is known to be longer, this part is damaged
-//! and is skipped. Everything after the end is overwritten with zeros.
+//! The log ends at the first position without a valid record. If the log is known to be longer,
+//! this part is damaged and is skipped. Everything after the end is overwritten with zeros.
+
+pub(crate) mod checkpoint;
+pub(crate) mod flush_mark;
+pub(crate) mod format_check;
 
 mod start;
 
 use std::sync::Arc;
 
-use crate::checkpoint::{RecoveryOffsets, StoreCheckpoint, is_same_boot};
-use crate::config::StoreConfig;
-use crate::consume_queue::{ConsumeQueueStore, CqUnit};
-use crate::error::StoreError;
-use crate::frame::{self, FRAME_HEADER, RaftFrame, begins_frame, frame_at};
-use crate::index_file::{IndexRequest, IndexService};
-use crate::lmq;
-use crate::put::MessageArrival;
-use crate::queue_table;
-use crate::record::{self, END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
-use crate::segment::LogSegments;
-
 use self::start::{RecoveryInputs, RecoveryStart};
+use crate::commit_log::frame::{FRAME_HEADER, RaftFrame, frame_at};
+use crate::commit_log::record::StoredRecord;
+use crate::commit_log::scan::{is_valid_scan_start, scan};
+use crate::commit_log::segment::LogSegments;
+use crate::commit_log::{frame, lmq, record};
+use crate::config::StoreConfig;
+use crate::consume_queue::{ConsumeQueueStore, CqUnit, queue_table};
+use crate::error::StoreError;
+use crate::index::{IndexRequest, IndexService};
+use crate::put::MessageArrival;
+use crate::recovery::checkpoint::{RecoveryOffsets, StoreCheckpoint, is_same_boot};
 
-/// Read size of the scan. Longer records enlarge the buffer.
-const SCAN_BUFFER: usize = 4 << 20;
-/// Most units and index entries that are kept in memory during a long rebuild before they are written.
+/// Most units and index entries that are kept in memory during a long rebuild before they are
+/// written.
 const REBUILD_BATCH: usize = 1 << 20;
 
 /// File name of the table of queues.
@@ -36,8 +39,8 @@ pub(crate) const QUEUE_TABLE: &str = "queues";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryResult {
     pub(crate) end: u64,
-    /// Queues and index are complete below this position. It equals `end`, except in a Raft log, where only entries
-    /// that are known to be committed count.
+    /// Queues and index are complete below this position. It equals `end`, except in a Raft log,
+    /// where only entries that are known to be committed count.
     pub(crate) confirm: u64,
     /// Start of the last record below `end`, if the scan found one.
     pub(crate) last_phy: Option<u64>,
@@ -51,112 +54,10 @@ pub(crate) struct RecoveryResult {
     pub(crate) queues_rebuilt: bool,
 }
 
-/// Calls `visit` for each valid record that starts in `from..to`, and returns the end of the last one. Damaged parts
-/// are skipped if the log is known to continue after them.
-///
-/// In a Raft log, only records in complete frames count, and the frames must have consecutive indices. `from` may be
-/// inside a frame that is known to be complete.
-pub(crate) fn scan(
-    log: &LogSegments,
-    from: u64,
-    to: u64,
-    mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
-) -> Result<u64, StoreError> {
-    let mut position = from;
-    let mut window = ScanWindow {
-        log,
-        bytes: Vec::new(),
-        base: from,
-        filled: 0,
-    };
-    // The range of the frame that contains `position`.
-    let mut within = 0..0;
-    let mut before: Option<RaftFrame> = None;
-    while let Some(segment) = log.at(position).filter(|_| position < to) {
-        if segment.is_missing {
-            position = segment.end();
-            continue;
-        }
-        let rest = (segment.end() - position) as usize;
-        let Some(head) = window.get(position, 8)? else {
-            break;
-        };
-        if begins_frame(head) {
-            let Some(frame) = window.frame(position, rest)? else {
-                break;
-            };
-            if before.is_some_and(|b| frame.index != b.index + 1 || frame.term < b.term) {
-                break;
-            }
-            before = Some(frame);
-            within = position..frame.end();
-            position = if frame.kind == RaftFrame::RECORDS {
-                position + FRAME_HEADER as u64
-            } else {
-                frame.end()
-            };
-            continue;
-        }
-        match record::peek(head) {
-            PeekedRecord::Blank { size } if size == rest => position += rest as u64,
-            PeekedRecord::Record { size } if size <= rest => {
-                let bytes = window.get(position, size)?;
-                let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
-                match (bytes, record.filter(|r| r.phy_offset == position)) {
-                    (Some(bytes), Some(record)) => {
-                        visit(position, &record, bytes)?;
-                        position += size as u64;
-                    }
-                    _ => match next_after_corruption(log, position)? {
-                        Some(next) => position = next,
-                        None => break,
-                    },
-                }
-            }
-            _ => match next_after_corruption(log, position)? {
-                Some(next) => position = next,
-                None => break,
-            },
-        }
-    }
-    // In a Raft log, the result is never between the records of one frame.
-    let torn = within.start < position && position < within.end && position < to;
-    Ok(if torn { within.start } else { position })
-}
-
-/// There is no valid record at `position`. Finds the next one if the log is known to continue.
-fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>, StoreError> {
-    let reaches = log.known_min_end();
-    let mut from = position + 1;
-    if from >= reaches {
-        return Ok(None);
-    }
-    let mut buffer = vec![0; SCAN_BUFFER];
-    while let Some(segment) = log.at(from).filter(|_| from < reaches) {
-        let n = log
-            .read(from, &mut buffer)
-            .map_err(|e| StoreError::io("read", &segment.path, e))?;
-        let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
-        for (i, head) in heads.enumerate() {
-            let at = from + i as u64;
-            if record::peek(head) != PeekedRecord::Nothing && is_valid_scan_start(log, at)? {
-                tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
-                return Ok(Some(at));
-            }
-        }
-        // A record may start at the end of this part, so the next part overlaps it.
-        from = match from + n as u64 {
-            end if end >= segment.end() => segment.end(),
-            end => end - (END_FILE_MIN_BLANK - 1),
-        };
-    }
-    Ok(None)
-}
-
-/// Returns a position that the log reached for certain, even if parts before it are damaged. After a clean stop that is
-/// at least the start of the last file with a record. After any other stop, it is the highest position that was on disk
-/// for certain. It follows from `flushed`, from our own offsets, from the checkpoint and from the limit of unflushed
-/// bytes.
+/// Returns a position that the log reached for certain, even if parts before it are damaged. After
+/// a clean stop that is at least the start of the last file with a record. After any other stop, it
+/// is the highest position that was on disk for certain. It follows from `flushed`, from our own
+/// offsets, from the checkpoint and from the limit of unflushed bytes.
 fn known_min_end(
     log: &LogSegments,
     config: &StoreConfig,
@@ -180,42 +81,6 @@ fn known_min_end(
             .max(start_by_time(log, checkpoint)?)
             .max(last_file.saturating_sub(unflushed))
     })
-}
-
-/// The part of the log that a scan has in memory.
-struct ScanWindow<'a> {
-    log: &'a LogSegments,
-    bytes: Vec<u8>,
-    base: u64,
-    filled: usize,
-}
-
-impl ScanWindow<'_> {
-    /// Returns the frame at `position` if it is complete and its body has the right CRC.
-    fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrame>, StoreError> {
-        let header = self.get(position, FRAME_HEADER)?.and_then(RaftFrame::parse);
-        let Some(frame) = header.filter(|f| f.position == position && f.len as usize <= rest)
-        else {
-            return Ok(None);
-        };
-        let bytes = self.get(position, frame.len as usize)?;
-        Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
-    }
-
-    /// Returns `len` bytes at `position`, or `None` if the segment ends before.
-    fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
-        let held = self.base <= position && position + len as u64 <= self.base + self.filled as u64;
-        if !held {
-            self.bytes.resize(len.max(SCAN_BUFFER), 0);
-            self.base = position;
-            self.filled = self
-                .log
-                .read(position, &mut self.bytes)
-                .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
-        }
-        let at = (position - self.base) as usize;
-        Ok(self.bytes[..self.filled].get(at..at + len))
-    }
 }
 
 /// Adds the hashes of a record's keys for the index.
@@ -302,9 +167,9 @@ pub(crate) fn unit(arrival: &MessageArrival) -> CqUnit {
     }
 }
 
-/// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer than the
-/// checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because a partly written one can have
-/// any timestamp.
+/// Upstream's rule after an unclean stop: start at the newest file whose first record is not newer
+/// than the checkpoint's safe timestamp. Unlike upstream, this requires a complete record, because
+/// a partly written one can have any timestamp.
 fn start_by_time(log: &LogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
     let safe = checkpoint.safe_timestamp();
     for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
@@ -335,39 +200,8 @@ fn offsets_are_valid(log: &LogSegments, own: &RecoveryOffsets) -> Result<bool, S
     Ok(own.last_phy < own.dispatched && is_valid_scan_start(log, own.last_phy)?)
 }
 
-/// Whether a scan can start at `position`. A complete record or frame must start there, or directly after the padding
-/// that starts there.
-fn is_valid_scan_start(log: &LogSegments, position: u64) -> Result<bool, StoreError> {
-    let io = |e| StoreError::io("read", log.dir(), e);
-    let Some(segment) = log.at(position) else {
-        return Ok(false);
-    };
-    let rest = segment.end() - position;
-    let mut buffer = vec![0; 8];
-    let n = log.read(position, &mut buffer).map_err(io)?;
-    if begins_frame(&buffer[..n]) {
-        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.len) <= rest) else {
-            return Ok(false);
-        };
-        buffer.resize(frame.len as usize, 0);
-        let n = log.read(position, &mut buffer).map_err(io)?;
-        return Ok(frame.verify(&buffer[..n]));
-    }
-    match record::peek(&buffer[..n]) {
-        PeekedRecord::Blank { size } if size as u64 == rest => {
-            is_valid_scan_start(log, segment.end())
-        }
-        PeekedRecord::Record { size } if size as u64 <= rest => {
-            buffer.resize(size, 0);
-            let n = log.read(position, &mut buffer).map_err(io)?;
-            Ok(n == size
-                && StoredRecord::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
-        }
-        _ => Ok(false),
-    }
-}
-
-/// Position of the first record in a segment. In a Raft log, this skips frame headers and frames without records.
+/// Position of the first record in a segment. In a Raft log, this skips frame headers and frames
+/// without records.
 fn first_record(log: &LogSegments, base: u64) -> Result<Option<u64>, StoreError> {
     let mut position = base;
     loop {
@@ -476,7 +310,8 @@ pub(crate) fn recover(
         Ok(())
     };
     let queue_start = known.clamp_to_log(queue_start);
-    // The index may be much further behind than the queues. The end of this part says nothing about the end of the log.
+    // The index may be much further behind than the queues. The end of this part says nothing about
+    // the end of the log.
     if index_start < queue_start {
         let from = if is_valid_scan_start(log, index_start)? {
             index_start
@@ -504,7 +339,8 @@ pub(crate) fn recover(
             return Ok(());
         }
         last = Some((position, record.store_timestamp));
-        // Units that point to this record or beyond are obsolete, because these records are being read again.
+        // Units that point to this record or beyond are obsolete, because these records are being
+        // read again.
         queues.set_log_end(position);
         if record::enters_queue(record.sys_flag) {
             if let Some(own) = arrival(queues, record, config)? {
@@ -574,8 +410,8 @@ pub(crate) fn recover(
     })
 }
 
-/// Ignores the error if the disk is full, because the data stays in memory. So a broker with a full disk can start,
-/// serve consumers and vote in a dledger group.
+/// Ignores the error if the disk is full, because the data stays in memory. So a broker with a full
+/// disk can start, serve consumers and vote in a dledger group.
 pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), StoreError> {
     match result {
         Err(error) if error.is_disk_full() => {

@@ -1,11 +1,21 @@
 //! The store combines the log, its queues and the index.
 //!
-//! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory [`LogRing`], under a short lock.
-//! [`MessageStore::drive`] writes the ring's new content to the log, for all threads at once; if another thread is already
-//! writing, it returns immediately. After writing, the messages are added to queues and index, and only then are the
-//! listeners called. So a producer that has its response can also find its message.
+//! [`MessageStore::append`] assigns offsets to a batch and copies it into the in-memory
+//! [`LogRing`], under a short lock. [`MessageStore::drive`] writes the ring's new content to the
+//! log, for all threads at once; if another thread is already writing, it returns immediately.
+//! After writing, the messages are added to queues and index, and only then are the listeners
+//! called. So a producer that has its response can also find its message.
 //!
-//! Background threads sync the files and delete old ones. [`Watermarks`] explains how far each step has come.
+//! Background threads sync the files and delete old ones. [`Watermarks`] explains how far each step
+//! has come.
+
+pub(crate) mod cold_read;
+pub(crate) mod compaction;
+pub(crate) mod dynamic_config;
+pub(crate) mod encoder;
+pub(crate) mod get;
+mod query;
+mod retention;
 
 mod append;
 mod background;
@@ -28,33 +38,36 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::checkpoint::{CheckpointFiles, RecoveryOffsets, boot_id, is_same_boot};
+use self::open::PreviousRunState;
 use crate::clock::{Clock, ClockStepDetector};
-use crate::cold_read::ColdReaderPool;
-use crate::combining_lock::CombiningLock;
-use crate::compaction::WatchedQueue;
+use crate::commit_log::frame::{
+    EntryId, FRAME_HEADER, FrameAppendHook, FrameTable, RaftFrame, begins_frame,
+};
+use crate::commit_log::lmq::is_light_queue;
+use crate::commit_log::record;
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::commit_log::ring::{CHUNK, LogRing, RingTail};
+use crate::commit_log::segment::LogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
-use crate::consume_queue::{ConsumeQueue, ConsumeQueueStore, QueueLoadListener, REFUSED, WATCHED};
-use crate::disk::{Disk, RealDisk};
-use crate::dynamic_config::DynamicConfig;
+use crate::consume_queue::lmq_dispatch::LmqDispatch;
+use crate::consume_queue::{
+    ConsumeQueue, ConsumeQueueStore, QueueLoadListener, REFUSED, WATCHED, queue_table,
+};
 use crate::error::{NotWritableReason, PutError, StoreError};
-use crate::flush_mark::FlushMarkFile;
-use crate::frame::{EntryId, FRAME_HEADER, FrameAppendHook, FrameTable, RaftFrame, begins_frame};
-use crate::index_file::{IndexService, index_dir};
-use crate::lmq::{LmqDispatch, is_light_queue};
+use crate::fs::disk::{Disk, RealDisk};
+use crate::index::{IndexService, index_dir};
 use crate::put::{
     AppendPriority, AppendResult, AppendedRecord, MessageArrival, PutMessage, TagsCode,
 };
-use crate::queue_table;
-use crate::record::{
-    self, END_FILE_MIN_BLANK, EncodedRecord, PeekedRecord, RecordFields, StoredRecord,
-};
+use crate::recovery::checkpoint::{CheckpointFiles, RecoveryOffsets, boot_id, is_same_boot};
+use crate::recovery::flush_mark::FlushMarkFile;
 use crate::recovery::{self, QUEUE_TABLE};
-use crate::ring::{CHUNK, LogRing, RingTail};
-use crate::segment::LogSegments;
-use crate::signal::{WakeRequest, WakeSignal};
-
-use self::open::PreviousRunState;
+use crate::store::cold_read::ColdReaderPool;
+use crate::store::compaction::WatchedQueue;
+use crate::store::dynamic_config::DynamicConfig;
+use crate::store::encoder::{EncodedRecord, RecordFields};
+use crate::sync::combining_lock::CombiningLock;
+use crate::sync::signal::{WakeRequest, WakeSignal};
 
 /// Used if the system does not say how much memory the machine has.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
@@ -74,7 +87,8 @@ const PREPARE_AHEAD: u64 = 64 << 20;
 const PREPARE_STEP: u64 = 16 << 20;
 /// Zeros are never written closer than this to the written position.
 const PREPARE_MARGIN: u64 = 4 << 20;
-/// If the clock is set back by at most this much, records keep the last timestamp until the clock has caught up.
+/// If the clock is set back by at most this much, records keep the last timestamp until the clock
+/// has caught up.
 const MAX_CLOCK_STEP_BACK_MS: i64 = 60_000;
 /// After this many rounds, a caller of `drive` passes the work to a thread of the store.
 const MAX_ROUNDS: usize = 16;
@@ -90,8 +104,8 @@ pub enum ConfirmMode {
     External,
 }
 
-/// How far the log has come, as positions in the log. Always `appended >= written >= flushed` and `written >= confirm`.
-/// With ASYNC_FLUSH, `confirm` can be greater than `flushed`.
+/// How far the log has come, as positions in the log. Always `appended >= written >= flushed` and
+/// `written >= confirm`. With ASYNC_FLUSH, `confirm` can be greater than `flushed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watermarks {
     /// Records below this position have offsets and are in memory.
@@ -102,7 +116,8 @@ pub struct Watermarks {
     pub flushed: u64,
     /// Records below this position are visible to consumers.
     pub confirm: u64,
-    /// The store failed, and the positions will not rise any more. Whoever waits for them must get an error.
+    /// The store failed, and the positions will not rise any more. Whoever waits for them must get
+    /// an error.
     pub poisoned: bool,
 }
 
@@ -228,39 +243,40 @@ pub struct MessageStore {
     confirm: AtomicU64,
     external_confirm: AtomicBool,
     confirm_limit: AtomicU64,
-    /// If the last data came as raw bytes or received frames, records from this position on are read back from the log
-    /// to add them to queues and index. Otherwise `u64::MAX`, because `append` already provides this information.
+    /// If the last data came as raw bytes or received frames, records from this position on are
+    /// read back from the log to add them to queues and index. Otherwise `u64::MAX`, because
+    /// `append` already provides this information.
     scan_from: AtomicU64,
     /// Store timestamp of the last record below `written`. Set before `written`.
     written_timestamp: AtomicI64,
     flushed_timestamp: AtomicI64,
-    /// End of the range that the writer is writing, and start of the range that is being filled with zeros. The two
-    /// ranges must never overlap.
+    /// End of the range that the writer is writing, and start of the range that is being filled
+    /// with zeros. The two ranges must never overlap.
     write_target: AtomicU64,
     zeroing_from: AtomicU64,
     zeroing: Mutex<()>,
     prepared: AtomicU64,
     flush_wanted: WakeRequest,
     flush_done: (Mutex<()>, Condvar),
-    /// Locked while the log is synced, from reading `written` until `flushed` is raised. The log must not be cut
-    /// meanwhile.
+    /// Locked while the log is synced, from reading `written` until `flushed` is raised. The log
+    /// must not be cut meanwhile.
     flushing: Mutex<()>,
     flush_mark: FlushMarkFile,
-    /// Up to this position, the log was written by an earlier process on the same boot. Unsynced data below it must be
-    /// written again before it is synced ([`crate::flush_mark`]).
+    /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
+    /// data below it must be written again before it is synced ([`crate::recovery::flush_mark`]).
     inherited: AtomicU64,
     arrival_listeners: RwLock<Vec<ArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
     pub(crate) deletion_guard: OnceLock<DeletionGuard>,
     poison: Mutex<Option<String>>,
     poisoned: AtomicBool,
-    /// Set if the disk is fuller than the limit, or if a write found no space. In the second case only a successful
-    /// write clears it.
+    /// Set if the disk is fuller than the limit, or if a write found no space. In the second case
+    /// only a successful write clears it.
     pub(crate) disk_full: Mutex<Option<String>>,
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) stalled: AtomicBool,
-    /// Only segments that end before this position may be deleted. In a Raft log, it is the end of an entry that can no
-    /// longer be removed from the log.
+    /// Only segments that end before this position may be deleted. In a Raft log, it is the end of
+    /// an entry that can no longer be removed from the log.
     pub(crate) deletable: AtomicU64,
     closed: AtomicBool,
     pub(crate) delete_now: AtomicBool,
@@ -291,8 +307,8 @@ struct CheckpointState {
 }
 
 impl MessageStore {
-    /// Opens a store: locks its directory, refuses unsupported kinds, recovers the content and starts the background
-    /// threads.
+    /// Opens a store: locks its directory, refuses unsupported kinds, recovers the content and
+    /// starts the background threads.
     pub fn open(
         config: StoreConfig,
         clock: Arc<dyn Clock>,
@@ -309,16 +325,16 @@ impl MessageStore {
         let root = config.root.clone();
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
         let root_lock = lock(&root)?;
-        crate::format_check::check_supported_format(&root)?;
-        crate::format_check::check_dledger_mode(&config)?;
+        crate::recovery::format_check::check_supported_format(&root)?;
+        crate::recovery::format_check::check_dledger_mode(&config)?;
         let (flush_mark, noted) = FlushMarkFile::open(&root)?;
         let failed = noted.is_some_and(|noted| noted.failed);
         let clean = !abort_file(&config).exists() && !failed;
         if failed {
-            // Remove unsynced content from the page cache. Queues and index are then repaired from what is on disk, as
-            // after a power cut.
+            // Remove unsynced content from the page cache. Queues and index are then repaired from
+            // what is on disk, as after a power cut.
             for directory in [root.join("consumequeue"), index_dir(&root)] {
-                crate::flush_mark::drop_dir_page_cache(&directory, &*disk)
+                crate::recovery::flush_mark::drop_dir_page_cache(&directory, &*disk)
                     .map_err(|e| StoreError::io("read", directory, e))?;
             }
         }
@@ -330,7 +346,7 @@ impl MessageStore {
         log.check_complete(config.frames.is_some())?;
         log.set_read_ahead(config.read_ahead);
         let compacted = match config.frames {
-            Some(_) => Some(crate::frame::prepare(&log)?),
+            Some(_) => Some(crate::commit_log::frame::prepare(&log)?),
             None => None,
         };
         if log.size() < 2 * END_FILE_MIN_BLANK {
@@ -349,7 +365,8 @@ impl MessageStore {
         )?;
         let (files, checkpoint, mut own) = CheckpointFiles::open(&root)?;
         if let Some(own) = own.as_mut().filter(|_| failed) {
-            // Treat this like a power cut: data that was not synced may be missing, although the machine kept running.
+            // Treat this like a power cut: data that was not synced may be missing, although the
+            // machine kept running.
             own.boot_id = [0; 16];
         }
         let lost_end = own
@@ -422,8 +439,9 @@ impl MessageStore {
             queues = queues.count(),
             "the store is recovered"
         );
-        // After a power loss, other brokers must first be informed that messages may be missing. If this process dies
-        // before that, the next one must not mistake the stop for a harmless one, so no boot id is saved.
+        // After a power loss, other brokers must first be informed that messages may be missing. If
+        // this process dies before that, the next one must not mistake the stop for a harmless one,
+        // so no boot id is saved.
         let boot = match last_stop {
             LastShutdown::PowerLost => None,
             LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
@@ -502,7 +520,7 @@ impl MessageStore {
             last_flush: Mutex::new(Instant::now()),
             cold_readers: ColdReaderPool::default(),
             counters: StoreCounters::default(),
-            memory_bytes: crate::platform::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
+            memory_bytes: crate::fs::platform::memory_bytes().unwrap_or(ASSUMED_MEMORY_BYTES),
             boot_timestamp: now,
             recovered_records: recovered.records,
             last_stop,
@@ -571,8 +589,8 @@ impl MessageStore {
         )
     }
 
-    /// Starts a background thread. It holds the store only while it works, so a store that is dropped without
-    /// `shutdown` stops as if the process had been killed.
+    /// Starts a background thread. It holds the store only while it works, so a store that is
+    /// dropped without `shutdown` stops as if the process had been killed.
     fn thread(
         self: &Arc<Self>,
         name: &str,
@@ -605,7 +623,8 @@ impl MessageStore {
         &self.config
     }
 
-    /// Returns a queue and creates it if needed. The first access after a start reads the queue's files.
+    /// Returns a queue and creates it if needed. The first access after a start reads the queue's
+    /// files.
     pub fn queue(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         let limit = self.config.max_light_queues;
         if is_light_queue(topic)
@@ -627,14 +646,14 @@ impl MessageStore {
         })
     }
 
-    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None` if that requires
-    /// reading its files.
+    /// The offset that the next record will get, or 0 if the queue does not exist. Returns `None`
+    /// if that requires reading its files.
     pub fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
         self.queues.cached_end_offset(topic, queue_id)
     }
 
-    /// Sets the listener that is called when a queue's files are read for the first time. Only the first call has an
-    /// effect.
+    /// Sets the listener that is called when a queue's files are read for the first time. Only the
+    /// first call has an effect.
     pub fn on_queue_loaded(&self, listener: QueueLoadListener) {
         let _ = self.queues.on_load.set(listener);
     }
@@ -674,7 +693,8 @@ impl MessageStore {
     }
 
     pub fn watermarks(&self) -> Watermarks {
-        // Read the lowest position first. The positions only rise, so the result has the documented order.
+        // Read the lowest position first. The positions only rise, so the result has the documented
+        // order.
         let confirm = self.confirm_offset();
         let flushed = self.flushed();
         let written = self.written();
@@ -688,8 +708,8 @@ impl MessageStore {
         }
     }
 
-    /// Checks the order of [`Watermarks`] in debug builds. The log must not be cut during the call, because that moves
-    /// the positions back.
+    /// Checks the order of [`Watermarks`] in debug builds. The log must not be cut during the call,
+    /// because that moves the positions back.
     fn debug_check(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
@@ -711,26 +731,27 @@ impl MessageStore {
             .store(confirm == ConfirmMode::External, Ordering::Release);
     }
 
-    /// Makes records that end at or below `offset` visible as soon as they are written. A lower value than before has
-    /// no effect.
+    /// Makes records that end at or below `offset` visible as soon as they are written. A lower
+    /// value than before has no effect.
     pub fn advance_confirm(&self, offset: u64) {
         self.confirm_limit.fetch_max(offset, Ordering::AcqRel);
         self.drive();
     }
 
-    /// Adds a listener that is called whenever a watermark rises or the store fails. It can be called by any thread and
-    /// must return quickly.
+    /// Adds a listener that is called whenever a watermark rises or the store fails. It can be
+    /// called by any thread and must return quickly.
     pub fn on_watermark(&self, listener: WatermarkListener) {
         self.watermark_listeners.write().push(listener);
     }
 
-    /// Adds a listener that is called with each batch of records that became visible, before the watermark listeners.
+    /// Adds a listener that is called with each batch of records that became visible, before the
+    /// watermark listeners.
     pub fn on_arrival(&self, listener: ArrivalListener) {
         self.arrival_listeners.write().push(listener);
     }
 
-    /// Sets the function that is asked before a file of the log is deleted. It can only be set once. A file that must
-    /// be kept stays even if the disk is full.
+    /// Sets the function that is asked before a file of the log is deleted. It can only be set
+    /// once. A file that must be kept stays even if the disk is full.
     pub fn set_deletion_guard(&self, guard: DeletionGuard) {
         let _ = self.deletion_guard.set(guard);
     }
@@ -742,7 +763,8 @@ impl MessageStore {
         }
     }
 
-    /// Waits until the log is synced up to `position`. Returns false if the store fails or the time is over.
+    /// Waits until the log is synced up to `position`. Returns false if the store fails or the time
+    /// is over.
     pub fn wait_flushed(&self, position: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         if self.flushed() < position {
@@ -808,8 +830,8 @@ impl MessageStore {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Makes the existing queues of a topic refuse or accept appends. This fixes the last record of a topic that is
-    /// being deleted. If the topic is created again, its new queues accept records.
+    /// Makes the existing queues of a topic refuse or accept appends. This fixes the last record of
+    /// a topic that is being deleted. If the topic is created again, its new queues accept records.
     pub fn set_topic_blocked(&self, topic: &str, refused: bool) {
         self.queues.set_topic_blocked(topic, refused);
     }
@@ -822,8 +844,8 @@ impl MessageStore {
 
     /// Deletes the queues of a topic. Its records stay in the log until retention deletes them.
     pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
-        // First save that no queues are expected. Otherwise, after a crash in between, the next start would treat the
-        // deleted queues as missing.
+        // First save that no queues are expected. Otherwise, after a crash in between, the next
+        // start would treat the deleted queues as missing.
         self.save_offsets(false)?;
         let mut checkpoint = self.checkpoint.lock();
         checkpoint.offsets.queues = 0;
@@ -881,8 +903,8 @@ impl MessageStore {
         }
     }
 
-    /// Writes and syncs everything, stops the threads and removes the file `abort`. Later writes are refused. A second
-    /// call does nothing.
+    /// Writes and syncs everything, stops the threads and removes the file `abort`. Later writes
+    /// are refused. A second call does nothing.
     pub fn shutdown(&self) {
         if self.closed.swap(true, Ordering::AcqRel) {
             return;
@@ -960,7 +982,8 @@ fn remove_queue_table(config: &StoreConfig) -> Result<(), StoreError> {
     queue_table::remove(&table).map_err(|e| StoreError::io("remove", table, e))
 }
 
-/// Content of the file `abort`: the process id, as upstream writes it, and in a second line the boot id.
+/// Content of the file `abort`: the process id, as upstream writes it, and in a second line the
+/// boot id.
 fn abort_text(boot: Option<[u8; 16]>) -> String {
     let process = std::process::id();
     match boot {
@@ -969,8 +992,9 @@ fn abort_text(boot: Option<[u8; 16]>) -> String {
     }
 }
 
-/// Creates the file `abort` and syncs it before any message is accepted, so that a later power cut does not look like a
-/// clean stop. If the disk is full, the file stays empty. The next start then assumes a power loss.
+/// Creates the file `abort` and syncs it before any message is accepted, so that a later power cut
+/// does not look like a clean stop. If the disk is full, the file stays empty. The next start then
+/// assumes a power loss.
 fn create_abort_file(
     config: &StoreConfig,
     boot: Option<[u8; 16]>,
@@ -1007,7 +1031,8 @@ fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
         .truncate(false)
         .open(&path)
         .map_err(|e| StoreError::io("open", &path, e))?;
-    // `flock` keeps out a second store in the same process, `fcntl_lock` a Java broker (`FileChannel.tryLock`).
+    // `flock` keeps out a second store in the same process, `fcntl_lock` a Java broker
+    // (`FileChannel.tryLock`).
     for result in [
         rustix::fs::flock(&file, NonBlockingLockExclusive),
         rustix::fs::fcntl_lock(&file, NonBlockingLockExclusive),
@@ -1025,8 +1050,8 @@ fn lock(root: &std::path::Path) -> Result<StoreDirLock, StoreError> {
     Ok(StoreDirLock(file))
 }
 
-/// Number of files that the queues may keep open: a quarter of the process's limit, because connections need most of
-/// the rest.
+/// Number of files that the queues may keep open: a quarter of the process's limit, because
+/// connections need most of the rest.
 fn descriptor_limit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
         .current

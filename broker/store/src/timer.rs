@@ -1,12 +1,14 @@
-//! The index of timer messages: messages that wait for a delivery time of their own, and their positions in the log.
+//! The index of timer messages: messages that wait for a delivery time of their own, and their
+//! positions in the log.
 //!
-//! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of about 17 minutes,
-//! with 32 bytes for each message. Only the file of the current period is in memory, so the number of waiting messages
-//! is limited by the disk alone, and a start does not read the log. Records are only appended to a file, and duplicates
-//! are ignored: after a crash the records behind the last [`TimerProgress`] are simply added again. There is no clock
-//! here.
+//! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
+//! about 17 minutes, with 32 bytes for each message. Only the file of the current period is in
+//! memory, so the number of waiting messages is limited by the disk alone, and a start does not
+//! read the log. Records are only appended to a file, and duplicates are ignored: after a crash the
+//! records behind the last [`TimerProgress`] are simply added again. There is no clock here.
 //!
-//! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`: see [`upstream`].
+//! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
+//! see [`upstream`].
 
 mod progress;
 #[cfg(test)]
@@ -23,10 +25,10 @@ use std::path::{Path, PathBuf};
 pub use progress::{TimerProgress, TimerProgressFiles, synced_timer_progress};
 pub use upstream::{TimerCheckpoint, TimerExportParams as TimerHandOver, UpstreamTimerFiles};
 
-use crate::disk::read_full_at;
-use crate::record::{StoredRecord, i32_at, i64_at, java_hash};
-use crate::segment::{file_name, numbered_files};
-use crate::slot_file::replace_file;
+use crate::commit_log::record::{StoredRecord, i32_at, i64_at, java_hash};
+use crate::commit_log::segment::{file_name, numbered_files};
+use crate::fs::disk::read_full_at;
+use crate::fs::slot_file::replace_file;
 
 /// Messages wait in queue 0 of this topic (upstream `TimerMessageStore.TIMER_TOPIC`).
 pub const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
@@ -51,7 +53,8 @@ const READ_UNITS: usize = 8 << 10;
 pub enum TimerRecordKind {
     /// A message to deliver.
     Message,
-    /// A copy that Apache's broker made (`TIMER_ROLL_TIMES`). It replaces earlier records with the same key.
+    /// A copy that Apache's broker made (`TIMER_ROLL_TIMES`). It replaces earlier records with the
+    /// same key.
     Rolled,
     /// Recalls a message that is due at the same time.
     Delete,
@@ -124,7 +127,8 @@ impl TimerUnit {
         })
     }
 
-    /// The entry for a record, and a second one if the record replaces another. None if the record has no time.
+    /// The entry for a record, and a second one if the record replaces another. None if the record
+    /// has no time.
     pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
         let record = StoredRecord::parse(bytes, false).filter(|r| r.topic == TIMER_TOPIC)?;
         let number = |name: &str| record.property(name)?.parse::<i64>().ok();
@@ -360,8 +364,8 @@ impl TimerIndex {
         near.into_iter().chain(far).min()
     }
 
-    /// Removes and returns the units that are due first, if this is not after `until`: their time, and the units in the
-    /// order of the log without duplicates.
+    /// Removes and returns the units that are due first, if this is not after `until`: their time,
+    /// and the units in the order of the log without duplicates.
     pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerUnit>)>> {
         loop {
             if let Some(slot) = self.near.first_entry() {
@@ -426,7 +430,8 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Removes units that are due before `until` from memory, because another broker delivered them.
+    /// Removes units that are due before `until` from memory, because another broker delivered
+    /// them.
     pub fn skip_until(&mut self, until: i64) -> io::Result<()> {
         while self.take_due(until - 1)?.is_some() {}
         Ok(())
@@ -473,8 +478,8 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// The units that are not due before `from_ms`, whose records are in this part of the log and were not copied
-    /// elsewhere.
+    /// The units that are not due before `from_ms`, whose records are in this part of the log and
+    /// were not copied elsewhere.
     pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerUnit>> {
         let mut found = Vec::new();
         for (begin, span) in self.spans.range(bucket_of(from_ms)..) {

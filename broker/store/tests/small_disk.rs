@@ -1,10 +1,10 @@
-//! Tests with file systems that are really full. They need to mount file systems, so they run in their own mount
-//! namespace:
+//! Tests with file systems that are really full. They need to mount file systems, so they run in
+//! their own mount namespace:
 //!
 //!     unshare --mount cargo test -p store --test small_disk -- --ignored
 //!
-//! Run this as root, or use `unshare --map-root-user --mount` if users may create namespaces. `test.sh` runs these
-//! tests, or says that it cannot.
+//! Run this as root, or use `unshare --map-root-user --mount` if users may create namespaces.
+//! `test.sh` runs these tests, or says that it cannot.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // a panic is how a test fails
@@ -19,9 +19,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfig};
-
 use common::*;
+use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfig};
 
 const DISK: u64 = 12 << 20;
 const BODY: usize = 4_000;
@@ -76,10 +75,12 @@ fn config(root: &Path) -> StoreConfig {
     config
 }
 
-/// The messages that were sent, in order. A message counts as acknowledged if it was written before `drive` returned.
+/// The messages that were sent, in order. A message counts as acknowledged if it was written before
+/// `drive` returned.
 struct TestProducer {
     acknowledged: Vec<Vec<u8>>,
-    /// Messages that were appended while the disk was full. The producer has no response for them yet.
+    /// Messages that were appended while the disk was full. The producer has no response for them
+    /// yet.
     waiting: Vec<(u64, Vec<u8>)>,
 }
 
@@ -148,8 +149,9 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
                 "readers read on"
             );
             if round == 2 {
-                // Kill the store while the disk is full. Waiting messages may be lost, but only from the end. The store
-                // must open although the disk is still full, because a member of a dledger group must be able to vote.
+                // Kill the store while the disk is full. Waiting messages may be lost, but only
+                // from the end. The store must open although the disk is still full, because a
+                // member of a dledger group must be able to vote.
                 crash(store);
                 store = open(config.clone());
                 let found = bodies(&store, "t", 0, 0);
@@ -184,8 +186,8 @@ fn a_disk_that_fills_up_refuses_writes_goes_on_when_there_is_room_and_loses_noth
     }
 }
 
-/// The store reacts to the configured limits before the disk is completely full. It deletes the oldest files, even if
-/// they are not expired, and refuses writes until there is space.
+/// The store reacts to the configured limits before the disk is completely full. It deletes the
+/// oldest files, even if they are not expired, and refuses writes until there is space.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is_room() {
@@ -244,7 +246,8 @@ fn above_its_ratios_a_store_deletes_the_oldest_and_refuses_writes_until_there_is
     assert!(store.min_offset("t", 0) > min);
 }
 
-/// Members of a group save their term and vote in such files, and retention saves which entries it deletes.
+/// Members of a group save their term and vote in such files, and retention saves which entries it
+/// deletes.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn a_file_of_two_slots_is_saved_on_a_full_disk() {
@@ -272,8 +275,8 @@ fn a_file_of_two_slots_is_saved_on_a_full_disk() {
     assert_eq!(store::SlotFile::read(&path).unwrap().unwrap(), b"again");
 }
 
-/// An ext4 file system in a sparse file, on a disk that has less space than the file system's size. When the space is
-/// used up, writes to ext4 fail as on a broken device.
+/// An ext4 file system in a sparse file, on a disk that has less space than the file system's size.
+/// When the space is used up, writes to ext4 fail as on a broken device.
 struct ThinProvisionedDisk {
     image: std::path::PathBuf,
     at: tempfile::TempDir,
@@ -289,8 +292,8 @@ impl ThinProvisionedDisk {
         if !run("mkfs.ext4", &arguments) {
             return None;
         }
-        // Write the whole file once, so that all its blocks are allocated. `fstrim` then releases those that ext4 does
-        // not use.
+        // Write the whole file once, so that all its blocks are allocated. `fstrim` then releases
+        // those that ext4 does not use.
         let whole = fs::read(&image).unwrap();
         fs::write(&image, whole).unwrap();
         let thin = Self {

@@ -1,4 +1,5 @@
-//! Senders that note their acknowledged messages, and the check that these messages are still there.
+//! Senders that note their acknowledged messages, and the check that these messages are still
+//! there.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -60,8 +61,8 @@ struct LoadState {
     stop: AtomicBool,
 }
 
-/// Senders that run until they are stopped, each with one request in flight. They use any broker that accepts their
-/// messages.
+/// Senders that run until they are stopped, each with one request in flight. They use any broker
+/// that accepts their messages.
 pub(crate) struct LoadGenerator {
     seen: Arc<LoadState>,
     senders: Vec<JoinHandle<()>>,

@@ -13,12 +13,13 @@ use remoting::resolver::HOSTS_FILE_ENV;
 /// Lines of a broker's log that a failed test prints.
 const LOG_LINES: usize = 60;
 
-/// The process of a broker. It is killed when the test ends. If the test fails, the end of the broker's log is printed.
+/// The process of a broker. It is killed when the test ends. If the test fails, the end of the
+/// broker's log is printed.
 pub(crate) struct BrokerProcess(pub(crate) Child, Arc<Mutex<VecDeque<String>>>);
 
 impl BrokerProcess {
-    /// Starts `mqbroker` and waits for its line after the start. `hosts` is a hosts file for the names of other
-    /// brokers.
+    /// Starts `mqbroker` and waits for its line after the start. `hosts` is a hosts file for the
+    /// names of other brokers.
     pub(crate) fn start(conf: &Path, hosts: Option<&Path>) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_mqbroker"));
         if let Some(hosts) = hosts {
@@ -81,7 +82,8 @@ impl Drop for BrokerProcess {
     }
 }
 
-/// Below the ports that the system gives to outgoing connections, so that a restarted broker finds its ports free.
+/// Below the ports that the system gives to outgoing connections, so that a restarted broker finds
+/// its ports free.
 const PORTS: std::ops::Range<u32> = 20_000..32_000;
 /// A broker needs its main port, the VIP channel port two below it, and the port above it.
 const PORTS_A_BROKER: u32 = 5;

@@ -163,8 +163,8 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         .await;
     }
 
-    // This member is restored once more, from a backup of the old group that has more. The new group has other messages in
-    // this place.
+    // This member is restored once more, from a backup of the old group that has more. The new
+    // group has other messages in this place.
     let again = (leader + 1) % 3;
     let node = &mut new.nodes[again];
     node.kill();

@@ -1,4 +1,5 @@
-//! Compacted topics and light queues on all members, across the deletion of old files and a change of leader.
+//! Compacted topics and light queues on all members, across the deletion of old files and a change
+//! of leader.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Consumers during a change of the leader: retries and delayed messages still arrive, and consumers of a follower
-//! continue.
+//! Consumers during a change of the leader: retries and delayed messages still arrive, and
+//! consumers of a follower continue.
 
 use std::collections::BTreeMap;
 

@@ -14,8 +14,8 @@ use crate::group::DLedgerCluster;
 
 const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
-/// Longest time without an acknowledgement while a disk hangs: three seconds until this is noticed, an election, one
-/// timed-out call, and time for a busy machine.
+/// Longest time without an acknowledgement while a disk hangs: three seconds until this is noticed,
+/// an election, one timed-out call, and time for a busy machine.
 const LONGEST_GAP: Duration = Duration::from_secs(20);
 /// Longer than a new leader waits before it transfers the leadership to the preferred member.
 const AFTER_OFFERS: Duration = Duration::from_millis(2500);
@@ -120,8 +120,8 @@ async fn a_disk_fails(leads: bool, ills: DiskFaults) {
     cluster.end().await;
 }
 
-/// The disk accepts nothing for a while. The others must continue within a limited time, and the member must not become
-/// leader meanwhile. Afterwards it takes part again.
+/// The disk accepts nothing for a while. The others must continue within a limited time, and the
+/// member must not become leader meanwhile. Afterwards it takes part again.
 async fn a_disk_takes_nothing_for_a_while(leads: bool, ills: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use crate::group::DLedgerCluster;
 
-/// Keys that must differ, because three members run on one machine. Of a duplicate key the last value counts.
+/// Keys that must differ, because three members run on one machine. Of a duplicate key the last
+/// value counts.
 const OF_THIS_MACHINE: [&str; 9] = [
     "namesrvAddr",
     "brokerIP1",

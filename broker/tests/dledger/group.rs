@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
 use namesrv::NameServer;
 use protocol::body::{DLedgerState, DLedgerStatus};
 use remoting::client::RemotingClient;
@@ -42,7 +42,7 @@ impl TestMember {
         let mut config = BrokerConfig::default();
         let text = fs::read(&self.conf).unwrap();
         config.apply_file(&self.conf, &text).unwrap();
-        let settings = config.validate().unwrap();
+        let settings = BrokerSettings::new(config).unwrap();
         let broker = Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await;
         self.here = Some(broker.unwrap());
     }
@@ -57,7 +57,8 @@ impl TestMember {
         assert!(sent.success());
     }
 
-    /// Whether SIGSTOP has reached every thread. Before that, some threads may still handle requests.
+    /// Whether SIGSTOP has reached every thread. Before that, some threads may still handle
+    /// requests.
     pub(crate) fn is_stopped(&self) -> bool {
         let pid = self.process.as_ref().unwrap().0.id();
         let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
@@ -91,8 +92,8 @@ impl TestMember {
     }
 }
 
-/// A group keeps a core busy, so only one more of them than there are cores runs at a time, however many threads the
-/// tests have.
+/// A group keeps a core busy, so only one more of them than there are cores runs at a time, however
+/// many threads the tests have.
 static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)
 });
@@ -189,8 +190,8 @@ impl DLedgerCluster {
         .await
     }
 
-    /// Waits until every member reports that it may vote and acknowledge. The leader's report could be older than a
-    /// restart.
+    /// Waits until every member reports that it may vote and acknowledge. The leader's report could
+    /// be older than a restart.
     pub(crate) async fn all_sure(&self) {
         for at in 0..self.nodes.len() {
             until("everybody's word counts", async || {
@@ -221,8 +222,8 @@ impl DLedgerCluster {
         LoadGenerator::start(&addresses, SENDERS)
     }
 
-    /// Waits until this member shows all committed messages. A follower learns the commit index with the next
-    /// heartbeat.
+    /// Waits until this member shows all committed messages. A follower learns the commit index
+    /// with the next heartbeat.
     pub(crate) async fn shows_all(&self, at: usize) {
         let address = &self.nodes[at].address;
         let leader = self.leader(|_| true).await;

@@ -1,8 +1,10 @@
-//! Records what senders and readers observed, with times, and checks that one log can explain all of it.
+//! Records what senders and readers observed, with times, and checks that one log can explain all
+//! of it.
 //!
-//! The guarantees (docs/modes.md): each attempt to send is in the log at most once, and not at all if it was refused.
-//! The order of messages fits the times of the sends. A member that acknowledged a message shows it from then on, until
-//! it restarts. Every message that was shown is committed and keeps its offset.
+//! The guarantees (docs/modes.md): each attempt to send is in the log at most once, and not at all
+//! if it was refused. The order of messages fits the times of the sends. A member that acknowledged
+//! a message shows it from then on, until it restarts. Every message that was shown is committed
+//! and keeps its offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -19,7 +21,8 @@ use crate::common::load::{
 };
 use crate::common::until;
 
-/// Senders that use any member that accepts messages. In addition each member has a sender that uses only this member.
+/// Senders that use any member that accepts messages. In addition each member has a sender that
+/// uses only this member.
 const ROAMING: usize = 3;
 /// Pause between two attempts of a refused sender, and between two reads.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -114,7 +117,8 @@ impl HistoryRecorder {
         until("enough acknowledgements", async || count() >= target).await;
     }
 
-    /// Notes that this member was killed and will be restarted. For a moment it may show fewer messages.
+    /// Notes that this member was killed and will be restarted. For a moment it may show fewer
+    /// messages.
     pub(crate) fn died(&self, member: usize) {
         self.recorded.lives[member].fetch_add(1, Ordering::SeqCst);
     }
@@ -251,7 +255,8 @@ fn check_all(sends: &[RecordedSend], reads: &[RecordedRead], found: &FoundMessag
     check_visible(sends, reads);
 }
 
-/// Checks that acknowledged messages are at their places, and that refused messages are not in the log.
+/// Checks that acknowledged messages are at their places, and that refused messages are not in the
+/// log.
 fn check_places(
     sends: &[RecordedSend],
     found: &FoundMessages,
@@ -277,7 +282,8 @@ fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) 
         .filter_map(|s| Some((*of_body.get(&*s.body)?, s)))
         .collect();
     placed.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
-    // Goes backwards through the queue and keeps the earliest acknowledgement among the messages behind.
+    // Goes backwards through the queue and keeps the earliest acknowledgement among the messages
+    // behind.
     let mut first: Option<(i32, &RecordedSend)> = None;
     for ((queue, offset), send) in placed {
         if first.is_some_and(|(of, _)| of != queue) {
@@ -297,8 +303,8 @@ fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) 
     }
 }
 
-/// Checks that every message that was ever shown is there at the end, and that no member showed fewer messages than
-/// before.
+/// Checks that every message that was ever shown is there at the end, and that no member showed
+/// fewer messages than before.
 fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
     let mut ends: BTreeMap<(usize, u64, i32), i64> = BTreeMap::new();
     for read in reads {
@@ -322,7 +328,8 @@ fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
 
 /// Checks that a member shows each message that it acknowledged.
 fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
-    // For each member, session and queue: times of acknowledgements, and the highest acknowledged offset at that time.
+    // For each member, session and queue: times of acknowledgements, and the highest acknowledged
+    // offset at that time.
     let mut acknowledged: BTreeMap<(usize, u64, i32), Vec<(Instant, i64)>> = BTreeMap::new();
     for send in sends {
         if let (SendOutcome::Acknowledged((queue, offset)), Some(life)) = (send.fate, send.life) {
@@ -445,7 +452,8 @@ mod tests {
             happens(&mut story);
             assert!(!story.fits(), "{what}");
         }
-        // If the outcome is unknown, the message may be in the log or not, and readers need not have seen it yet.
+        // If the outcome is unknown, the message may be in the log or not, and readers need not
+        // have seen it yet.
         let mut story = HistoryFixture::good();
         story.sends[1].fate = SendOutcome::Unknown;
         story.reads.clear();

@@ -28,7 +28,8 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
         let conf = fs::read_to_string(&node.conf).unwrap();
         fs::write(&node.conf, conf.replace("ASYNC_FLUSH", "SYNC_FLUSH")).unwrap();
     }
-    // Two of the three might both lack messages of the third, so they must not elect one of themselves.
+    // Two of the three might both lack messages of the third, so they must not elect one of
+    // themselves.
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     for at in [0, 1] {

@@ -1,5 +1,5 @@
-//! Dledger groups whose members are processes of their own. Whichever member fails, all acknowledged messages must
-//! survive.
+//! Dledger groups whose members are processes of their own. Whichever member fails, all
+//! acknowledged messages must survive.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -1,4 +1,5 @@
-//! Topics, groups and users: every later leader knows all acknowledged changes, and all members have the same tables.
+//! Topics, groups and users: every later leader knows all acknowledged changes, and all members
+//! have the same tables.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -113,7 +114,8 @@ async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
     )
 }
 
-/// The possible values of each row: the last acknowledged one, and those of later changes whose outcome is unknown.
+/// The possible values of each row: the last acknowledged one, and those of later changes whose
+/// outcome is unknown.
 #[derive(Default)]
 struct InMemoryMetadata(BTreeMap<String, Vec<Option<i32>>>);
 

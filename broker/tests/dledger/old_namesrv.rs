@@ -1,5 +1,5 @@
-//! A dledger group with a name server of 4.x, which stores one address for each broker id, and removes whichever broker
-//! has the id in an unregistration.
+//! A dledger group with a name server of 4.x, which stores one address for each broker id, and
+//! removes whichever broker has the id in an unregistration.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,6 @@
-//! Members with a faulty network. There is a proxy for each pair of members and each direction, so every link can be
-//! cut, held, slowed down or torn separately. Meanwhile senders and readers record what they observe.
+//! Members with a faulty network. There is a proxy for each pair of members and each direction, so
+//! every link can be cut, held, slowed down or torn separately. Meanwhile senders and readers
+//! record what they observe.
 //!
 //! `ROCKETCLUSTER_FAULT_SECONDS` makes the test longer; `ROCKETCLUSTER_SEED` repeats a run.
 
@@ -20,13 +21,13 @@ use crate::group::DLedgerCluster;
 use crate::history::HistoryRecorder;
 
 const MEMBERS: usize = 3;
-/// Elections that a busy machine may cause in a test without faults. A member that disturbs the others would cause
-/// more.
+/// Elections that a busy machine may cause in a test without faults. A member that disturbs the
+/// others would cause more.
 const ELECTIONS_OF_A_BUSY_MACHINE: i64 = 3;
 /// Several election timeouts: a member that would disturb the others has done so by then.
 const A_WHILE: Duration = Duration::from_millis(1200);
-/// Within this time a leader without a connection notices it, and another one leads: two election timeouts, and time
-/// for a busy machine.
+/// Within this time a leader without a connection notices it, and another one leads: two election
+/// timeouts, and time for a busy machine.
 const STEPS_DOWN_WITHIN: Duration = Duration::from_secs(15);
 /// Within this time after the last fault the group must accept sends, also on a busy machine.
 const WRITABLE_WITHIN: Duration = Duration::from_secs(20);
@@ -35,8 +36,8 @@ const WRITABLE_WITHIN: Duration = Duration::from_secs(20);
 struct ProxyNetwork(BTreeMap<(usize, usize), FaultProxy>);
 
 impl ProxyNetwork {
-    /// Puts proxies between the members of a group that is not running yet. Each member gets a hosts file with the
-    /// proxies' addresses.
+    /// Puts proxies between the members of a group that is not running yet. Each member gets a
+    /// hosts file with the proxies' addresses.
     async fn between(dir: &Path, cluster: &mut DLedgerCluster) -> Self {
         let text = fs::read_to_string(&cluster.nodes[0].conf).unwrap();
         let peers = text
@@ -190,8 +191,8 @@ impl PartitionFixture {
             .await;
     }
 
-    /// Removes all faults and checks the result: the group accepts messages, all members have equal logs, and the
-    /// recorded observations fit.
+    /// Removes all faults and checks the result: the group accepts messages, all members have equal
+    /// logs, and the recorded observations fit.
     async fn end(self) {
         self.network.heal();
         let healed = Instant::now();
@@ -316,7 +317,8 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_do_not_stop_it() {
-    /// With this rate all messages need half a minute. Without a limit even a busy machine is faster.
+    /// With this rate all messages need half a minute. Without a limit even a busy machine is
+    /// faster.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
     /// Least size of one message in bytes.

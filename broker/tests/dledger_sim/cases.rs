@@ -34,8 +34,8 @@ fn a_new_group_elects_a_leader_and_takes_records() {
     }
 }
 
-/// openraft 0.9 chooses its election timeout once per process, so two members with similar timeouts never elect a
-/// leader.
+/// openraft 0.9 chooses its election timeout once per process, so two members with similar timeouts
+/// never elect a leader.
 #[test]
 fn two_survivors_never_tie_for_ever() {
     for seed in 0..40 {
@@ -51,8 +51,8 @@ fn two_survivors_never_tie_for_ever() {
     }
 }
 
-/// openraft 0.10 alpha (issue 2118): a new leader counted the end of its log as flushed while it was still being
-/// written.
+/// openraft 0.10 alpha (issue 2118): a new leader counted the end of its log as flushed while it
+/// was still being written.
 #[test]
 fn an_unflushed_tail_does_not_count_as_flushed() {
     let (mut world, leader) = group(3, true);
@@ -87,8 +87,8 @@ fn the_leader_is_not_needed_among_those_whose_disk_has_a_record() {
     assert!(disk.flushed < disk.adopted);
 }
 
-/// openraft 0.10.0-alpha.2: a higher term in a vote counted as a granted vote, so the old leader continued and data was
-/// lost.
+/// openraft 0.10.0-alpha.2: a higher term in a vote counted as a granted vote, so the old leader
+/// continued and data was lost.
 #[test]
 fn a_leader_that_was_cut_off_is_not_followed_and_what_it_took_is_cut() {
     let (mut world, old) = group(3, true);
@@ -109,8 +109,8 @@ fn a_leader_that_was_cut_off_is_not_followed_and_what_it_took_is_cut() {
     assert_eq!(status.role.role, RaftRole::Following);
 }
 
-/// raft-rs keeps entries in `unstable` until they are written (tikv issue 19593: 20 GB). Our member returns each one at
-/// once.
+/// raft-rs keeps entries in `unstable` until they are written (tikv issue 19593: 20 GB). Our member
+/// returns each one at once.
 #[test]
 fn a_disk_that_stalls_leaves_nothing_in_the_librarys_memory() {
     let (mut world, leader) = group(3, true);
@@ -220,7 +220,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
     let [lost, third] = others(&world, leader)[..] else {
         panic!()
     };
-    // The third member gets none of the following messages. The first two acknowledge them from their page caches.
+    // The third member gets none of the following messages. The first two acknowledge them from
+    // their page caches.
     world.isolate(third);
     for id in [leader, lost] {
         let mut disk = world.nodes[&id].disk.borrow_mut();
@@ -241,7 +242,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
         world.member(lost).hard_state().standing,
         RecoveryState::LostTail
     );
-    // The leader's process also stops for a while. If the third member were elected now, messages would be lost.
+    // The leader's process also stops for a while. If the third member were elected now, messages
+    // would be lost.
     world.kill(leader);
     world.reconnect();
     world.for_ms(5_000);
@@ -435,8 +437,8 @@ fn the_preferred_member_takes_the_leadership_back_when_it_has_caught_up() {
     world.heal();
 }
 
-/// With the library's priorities, the preferred member refused to vote for a shorter but newer log, and nobody was
-/// elected.
+/// With the library's priorities, the preferred member refused to vote for a shorter but newer log,
+/// and nobody was elected.
 #[test]
 fn a_preferred_member_does_not_stand_in_the_way_of_a_newer_log() {
     let mut plan = SimConfig::quiet(3, true);
@@ -485,7 +487,8 @@ fn who_loses_the_leaders_connection_asks_for_an_election_at_once() {
     assert!(quick as u64 >= GROUPS * 3 / 4, "{quick} of {GROUPS}");
 }
 
-/// A member with an empty volume does not know where the log begins, and refuses entries before it has learned that.
+/// A member with an empty volume does not know where the log begins, and refuses entries before it
+/// has learned that.
 #[test]
 fn where_to_begin_is_told_again_when_it_was_lost() {
     let (mut world, leader) = group(3, true);
@@ -499,8 +502,8 @@ fn where_to_begin_is_told_again_when_it_was_lost() {
     world.heal();
 }
 
-/// The member's clock was later in its earlier session than now. Members that knew the earlier session ignored its
-/// messages, although it was leader.
+/// The member's clock was later in its earlier session than now. Members that knew the earlier
+/// session ignored its messages, although it was leader.
 #[test]
 fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_listened_to() {
     let mut plan = SimConfig::quiet(3, true);

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use crate::metadata::PersistedMetadata;
 use broker_raft::entry::{
     EntryDescriptor, EntryLog, HardState, HardStateStore, RaftEntryKind, RaftLogBase,
 };
 
-/// Segment size of the simulated log. It is small, so that there are many segments and compaction has something to
-/// delete.
+use crate::metadata::PersistedMetadata;
+
+/// Segment size of the simulated log. It is small, so that there are many segments and compaction
+/// has something to delete.
 pub(crate) const SEGMENT: u64 = 2048;
 const HEADER: usize = 25;
 

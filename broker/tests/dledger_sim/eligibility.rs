@@ -1,4 +1,5 @@
-//! Members that must not lead, because they have no room, their disk hangs, or they are about to stop.
+//! Members that must not lead, because they have no room, their disk hangs, or they are about to
+//! stop.
 
 use broker_raft::entry::MembershipChange;
 use broker_raft::member::{LeaderIneligibility, RaftRequestError, RaftRole, STALL_TICKS, TICK_MS};
@@ -89,7 +90,8 @@ fn a_member_without_room_is_asked_in_vain_and_leaves_the_election_to_the_others(
     }
 }
 
-/// A leader may ask a member to take over that has just become unfit, because it does not know that yet.
+/// A leader may ask a member to take over that has just become unfit, because it does not know that
+/// yet.
 #[test]
 fn a_hand_over_to_who_must_not_lead_is_not_taken() {
     let (mut world, leader) = group(3, true);
@@ -248,7 +250,8 @@ fn the_only_voter_leads_until_the_end() {
     assert!(world.acknowledged.len() > taken);
 }
 
-/// After a follower has lost the end of its log, its earlier acknowledgements must not count for a commit.
+/// After a follower has lost the end of its log, its earlier acknowledgements must not count for a
+/// commit.
 #[test]
 fn what_a_follower_acknowledged_before_it_lost_its_tail_does_not_count() {
     let (mut world, leader) = group(3, false);

@@ -1,6 +1,7 @@
-//! A deterministic simulation of a dledger group: the real `Member` with a simulated disk, network and clock.
-//! `DLEDGER_SIM_SEEDS=100000` runs more random histories, `DLEDGER_SIM_SEED=17` runs one and prints its events.
-//! `DLEDGER_SIM_CASES=17` runs the named tests with another order of events, and prints them.
+//! A deterministic simulation of a dledger group: the real `Member` with a simulated disk, network
+//! and clock. `DLEDGER_SIM_SEEDS=100000` runs more random histories, `DLEDGER_SIM_SEED=17` runs one
+//! and prints its events. `DLEDGER_SIM_CASES=17` runs the named tests with another order of events,
+//! and prints them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -1,10 +1,10 @@
-//! Topics and groups among the entries of the log: every later leader knows the committed changes, and all members have
-//! the same tables.
+//! Topics and groups among the entries of the log: every later leader knows the committed changes,
+//! and all members have the same tables.
 
 use std::collections::BTreeMap;
 
-use broker::committer::{DeletedGroup, MetadataChanges, SubscriptionGroupRow};
 use broker::dledger::metadata::{MetadataCheckpoint, MetadataLedger, MetadataTables};
+use broker_core::metadata::committer::{DeletedGroup, MetadataChanges, SubscriptionGroupRow};
 use broker_raft::entry::{EntryDescriptor, RaftEntryKind};
 use broker_raft::member::{RaftRole, RaftRoleState};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
@@ -117,7 +117,8 @@ impl Simulation {
             return;
         }
         let saved = MetadataCheckpoint {
-            // Everything that was reported and flushed is applied, whether it contained changes or not.
+            // Everything that was reported and flushed is applied, whether it contained changes or
+            // not.
             index: ledger.applied().max(node.told.index.min(disk.flushed)),
             oldest: ledger.committed().oldest().unwrap_or(0),
             complete: ledger.is_complete(),
@@ -244,7 +245,8 @@ impl Simulation {
         true
     }
 
-    /// Checks that the member shows the committed tables and its own later changes, and nothing else.
+    /// Checks that the member shows the committed tables and its own later changes, and nothing
+    /// else.
     fn check_shown(&self, id: u64) {
         let node = &self.nodes[&id];
         let ledger = &node.known.ledger;
@@ -315,8 +317,8 @@ impl Simulation {
         }
     }
 
-    /// Checks that all members have the same tables at the same index. A member whose log was reset has them when all
-    /// rows have arrived.
+    /// Checks that all members have the same tables at the same index. A member whose log was reset
+    /// has them when all rows have arrived.
     fn check_tables(&mut self, id: u64) {
         let known = &self.nodes[&id].known;
         let wanted = self.agreed.at(known.ledger.applied());
@@ -329,7 +331,8 @@ impl Simulation {
         self.node(id).known.partial &= !same;
     }
 
-    /// Checks that a leader has complete tables, with all changes that earlier leaders acknowledged.
+    /// Checks that a leader has complete tables, with all changes that earlier leaders
+    /// acknowledged.
     pub(crate) fn check_leads_tables(&self, id: u64) {
         let known = &self.nodes[&id].known;
         let applied = known.ledger.applied();

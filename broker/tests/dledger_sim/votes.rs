@@ -1,5 +1,5 @@
-//! Votes that a member forgot because it lost its volume. These cases are too rare for random histories, so they are
-//! built message by message.
+//! Votes that a member forgot because it lost its volume. These cases are too rare for random
+//! histories, so they are built message by message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -61,7 +61,8 @@ impl InMemoryRaftGroup {
         self.messages.extend(out.messages);
     }
 
-    /// Delivers messages for which `passes` is true, until there are none left. The others stay in flight.
+    /// Delivers messages for which `passes` is true, until there are none left. The others stay in
+    /// flight.
     fn deliver(&mut self, passes: impl Fn(&PeerMessage) -> bool) {
         let mut kept = VecDeque::new();
         while let Some(m) = self.messages.pop_front() {
@@ -98,8 +99,8 @@ impl InMemoryRaftGroup {
     }
 }
 
-/// A member voted for a candidate, lost its volume, and now follows the leader of the earlier term. If it voted again
-/// in the candidate's term, that term could have two leaders.
+/// A member voted for a candidate, lost its volume, and now follows the leader of the earlier term.
+/// If it voted again in the candidate's term, that term could have two leaders.
 #[test]
 fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     let mut group = InMemoryRaftGroup::new(5);
@@ -150,7 +151,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
         RecoveryState::Recovered
     );
 
-    // The leader has failed. The old request for a vote arrives, and another candidate sends one, too.
+    // The leader has failed. The old request for a vote arrives, and another candidate sends one,
+    // too.
     group.tick(x, ELECTION_TICKS);
     group.messages.clear();
     group.step(request);

@@ -1,5 +1,5 @@
-//! Simulates members, network, clocks, faults and clients, one event at a time. After each event it checks the
-//! guarantees.
+//! Simulates members, network, clocks, faults and clients, one event at a time. After each event it
+//! checks the guarantees.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,7 +149,8 @@ pub(crate) struct SimStats {
     pub(crate) snapshots: u64,
     pub(crate) cuts: u64,
     pub(crate) recovered: u64,
-    /// Changes of topics and groups: acknowledged, taken back after a lost leadership, and rows appended again.
+    /// Changes of topics and groups: acknowledged, taken back after a lost leadership, and rows
+    /// appended again.
     pub(crate) tables: u64,
     pub(crate) taken_back: u64,
     pub(crate) renewed: u64,
@@ -197,8 +198,8 @@ impl SimStats {
     }
 }
 
-/// A message in flight. It is acknowledged when its frame is committed by the leader to which it was appended, in the
-/// same term.
+/// A message in flight. It is acknowledged when its frame is committed by the leader to which it
+/// was appended, in the same term.
 #[derive(Clone, Copy)]
 struct InFlightSend {
     id: u64,
@@ -216,7 +217,8 @@ pub(crate) struct SimNode {
     /// The process is paused until then (SIGSTOP).
     paused_until: u64,
     stalled_until: u64,
-    /// The disk is too full for messages of clients, but entries of the leader can still be written.
+    /// The disk is too full for messages of clients, but entries of the leader can still be
+    /// written.
     crowded: bool,
     /// Entries that the member acknowledged in its last session may be lost.
     unclean: bool,
@@ -265,7 +267,8 @@ pub(crate) struct Simulation {
     pub(crate) committed: Vec<(u64, u64)>,
     /// Acknowledged messages: index, and hash of everything up to it.
     pub(crate) acknowledged: Vec<(u64, u64)>,
-    /// (index, term) → hash of everything up to the entry. Two logs with the same entry must be equal before it.
+    /// (index, term) → hash of everything up to the entry. Two logs with the same entry must be
+    /// equal before it.
     matching: BTreeMap<(u64, u64), u64>,
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// Ids of the sends that are committed.
@@ -336,8 +339,9 @@ impl Simulation {
         self.events.insert((self.now + after, self.seq), event);
     }
 
-    /// The members according to the property file: the last known group, and the member itself. The tool that changes a
-    /// group also updates these files, because a member with an empty volume knows nothing else.
+    /// The members according to the property file: the last known group, and the member itself. The
+    /// tool that changes a group also updates these files, because a member with an empty volume
+    /// knows nothing else.
     fn configured(&self, id: u64) -> Membership {
         let mut ids: BTreeSet<u64> = match self.newest_conf() {
             Some(conf) => conf.voters.into_iter().chain(conf.learners).collect(),
@@ -445,8 +449,9 @@ impl Simulation {
         });
     }
 
-    /// The process ends because its disk failed. Data that was written but never synced may still be in the page cache,
-    /// completely or in part. After the restart it is written again before it counts.
+    /// The process ends because its disk failed. Data that was written but never synced may still
+    /// be in the page cache, completely or in part. After the restart it is written again before it
+    /// counts.
     fn fail(&mut self, id: u64) {
         self.stop(id, |r, disk| {
             disk.flushed + r.below(disk.written - disk.flushed + 1)
@@ -558,7 +563,8 @@ impl Simulation {
         self.count
     }
 
-    /// Removes all faults. Within a limited time the group must work again, with all acknowledged messages.
+    /// Removes all faults. Within a limited time the group must work again, with all acknowledged
+    /// messages.
     pub(crate) fn heal(&mut self) {
         self.say(|_| "everything works again".into());
         self.healed = true;
@@ -785,8 +791,8 @@ impl Simulation {
             SimEvent::Restart(id) => {
                 if self.nodes[&id].member.is_none() && self.belongs(id) {
                     if self.random.permille(100) {
-                        // A user changes `flushDiskType`. The guarantees of the last session still depend on the old
-                        // value.
+                        // A user changes `flushDiskType`. The guarantees of the last session still
+                        // depend on the old value.
                         let sync = &mut self.plan.sync[id as usize - 1];
                         *sync = !*sync;
                     }
@@ -1022,9 +1028,9 @@ impl Simulation {
         self.acknowledged.sort_unstable();
     }
 
-    /// Checks that this log contains every message that was acknowledged by leaders before this term, at its place. (A
-    /// leader that lost contact may still learn that its first entry is committed, long after others have become
-    /// leader.)
+    /// Checks that this log contains every message that was acknowledged by leaders before this
+    /// term, at its place. (A leader that lost contact may still learn that its first entry is
+    /// committed, long after others have become leader.)
     fn check_acknowledged(&self, id: u64, before: u64) {
         let disk = self.nodes[&id].disk.borrow();
         for &(index, chain) in &self.acknowledged {
@@ -1043,8 +1049,9 @@ impl Simulation {
         }
     }
 
-    /// Asks a member how far its log can be read. The leader must show everything that was acknowledged up to its term.
-    /// An earlier leader that does not know that it was replaced may lack only what later leaders acknowledged.
+    /// Asks a member how far its log can be read. The leader must show everything that was
+    /// acknowledged up to its term. An earlier leader that does not know that it was replaced may
+    /// lack only what later leaders acknowledged.
     fn read(&mut self, id: u64) {
         let node = &self.nodes[&id];
         self.count.reads += 1;
@@ -1173,8 +1180,8 @@ impl Simulation {
         self.at(wait, SimEvent::Pump(id, life));
     }
 
-    /// Appends a message as the send path does: index and position are assigned under one lock, then the bytes are
-    /// written.
+    /// Appends a message as the send path does: index and position are assigned under one lock,
+    /// then the bytes are written.
     pub(crate) fn send_to(&mut self, id: u64) -> bool {
         self.next_id += 1;
         let record = self.next_id;
@@ -1229,8 +1236,8 @@ impl Simulation {
         standing != Some(RecoveryState::Recovered) || node.unclean
     }
 
-    /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at a time, and only
-    /// while all members agree on the voters.
+    /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at
+    /// a time, and only while all members agree on the voters.
     fn may_lose(&self, id: u64) -> bool {
         let Some(conf) = self.newest_conf() else {
             return false;
@@ -1418,8 +1425,8 @@ impl Simulation {
         if let MembershipChange::Promote { id } = change
             && self.shaky(id)
         {
-            // The member lost its volume after its last contact with the leader, so the change would begin with one
-            // voter too few.
+            // The member lost its volume after its last contact with the leader, so the change
+            // would begin with one voter too few.
             return;
         }
         let mut proposed = None;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
-use broker::config::Redacted;
 use broker::{Broker, BrokerConfig};
+use config::key::Redacted;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 

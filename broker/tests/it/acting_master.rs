@@ -1,10 +1,11 @@
-//! A group whose master is gone: its slave sends what is due to the master of another group, until the master is back.
+//! A group whose master is gone: its slave sends what is due to the master of another group, until
+//! the master is back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::config::BrokerRole;
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
+use config::broker::BrokerRole;
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
@@ -69,7 +70,7 @@ impl ActingMasterCluster {
         };
         change(&mut config);
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
-        let broker = Broker::start_with_clock(config.validate().unwrap(), clock);
+        let broker = Broker::start_with_clock(BrokerSettings::new(config).unwrap(), clock);
         let broker = broker.await.unwrap();
         if id == 0 {
             until("the master serves", || broker.state.node.is_master()).await;
@@ -121,7 +122,8 @@ async fn send(client: &RecordingClient, properties: &str, body: &str) -> Remotin
     response
 }
 
-/// A half message with the current time, because messages older than `fileReservedTime` are given up.
+/// A half message with the current time, because messages older than `fileReservedTime` are given
+/// up.
 async fn prepare(
     cluster: &ActingMasterCluster,
     client: &RecordingClient,

@@ -54,7 +54,7 @@ async fn internal_topics_take_no_messages_from_clients() {
         (request_code::SEND_MESSAGE_V2, "rmq_sys_REVIVE_LOG_other"),
         (
             request_code::SEND_REPLY_MESSAGE_V2,
-            broker::topic::SCHEDULE_TOPIC,
+            broker_core::metadata::topic::SCHEDULE_TOPIC,
         ),
     ] {
         let request = RemotingCommand {

@@ -1,4 +1,5 @@
-//! Topics with `cleanup.policy=COMPACTION`, whose newest message of each key outlives its file of the log.
+//! Topics with `cleanup.policy=COMPACTION`, whose newest message of each key outlives its file of
+//! the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -173,7 +174,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     first.shutdown().await;
     second.shutdown().await;
     let promoted = BrokerConfig {
-        broker_role: broker::config::BrokerRole::AsyncMaster,
+        broker_role: config::broker::BrokerRole::AsyncMaster,
         broker_id: 0,
         ..slave(dir.path(), 1)
     };

@@ -1,5 +1,5 @@
-//! Every request with every header field missing, empty, negative, huge or of another type: each gets a response with a code that
-//! RocketMQ documents, and the broker goes on.
+//! Every request with every header field missing, empty, negative, huge or of another type: each
+//! gets a response with a code that RocketMQ documents, and the broker goes on.
 
 use std::collections::BTreeSet;
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use ::grpc::code;
 use ::grpc::message::*;
-use admin::AdminClient;
-use admin::EXTERNAL_ADDRESSES;
+use admin::{AdminClient, EXTERNAL_ADDRESSES};
 use broker::BrokerConfig;
 use futures::channel::mpsc;
 use hyper::body::Incoming;

@@ -1,4 +1,5 @@
-//! Tables of topics and groups that are too large for one frame must still be transferred completely.
+//! Tables of topics and groups that are too large for one frame must still be transferred
+//! completely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
@@ -6,7 +7,7 @@ use std::path::Path;
 
 use admin::AdminClient;
 use broker::BrokerConfig;
-use broker::config::BrokerRole;
+use config::broker::BrokerRole;
 use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
 use protocol::{RemotingCommand, json, request_code};
 use remoting::RemotingClient;
@@ -59,8 +60,9 @@ async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
     assert_eq!(known.len(), broker.state.metadata.topics.table().len());
     assert!(known.contains(&name(0)) && known.contains(&name(MANY - 1)));
 
-    // A new topic has a route at once. If only the name server removed a permission, it stays removed, because the
-    // broker's registration contains no topics while its table has not changed.
+    // A new topic has a route at once. If only the name server removed a permission, it stays
+    // removed, because the broker's registration contains no topics while its table has not
+    // changed.
     let made = TopicConfig::new("made-later", 3, 6);
     admin.create_topic(&client.address, &made).await.unwrap();
     let perm = |route: Option<TopicRouteData>| route.map(|r| r.queue_datas[0].perm);
@@ -86,7 +88,8 @@ async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
     server.shutdown().await;
 }
 
-/// Reads a list like Java's clients and tools of 5.4 and 5.5, which stop when only one row is missing.
+/// Reads a list like Java's clients and tools of 5.4 and 5.5, which stop when only one row is
+/// missing.
 async fn as_java_reads(
     client: &TestClient,
     code: i32,
@@ -190,7 +193,8 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
         let offsets = slave.state.metadata.offsets.offsets("readers", &name(n));
         assert_eq!(offsets.map(|o| o.len()), Some(24), "{n}");
     }
-    // A stock slave asks for everything at once, and gets an error that explains why there is no response.
+    // A stock slave asks for everything at once, and gets an error that explains why there is no
+    // response.
     let client = TestClient::of(&master);
     let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
         .with_ext("offsetsAfter", "");
@@ -266,8 +270,8 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Prints the table of docs/performance.md: `cargo build --release -p namesrv && cargo test --release -p broker --test
-/// it -- --ignored --nocapture figures`
+/// Prints the table of docs/performance.md: `cargo build --release -p namesrv && cargo test
+/// --release -p broker --test it -- --ignored --nocapture figures`
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints figures, and says something only with --release"]
 async fn figures_of_a_hundred_thousand_topics() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData};
 use protocol::message::{self, BatchMessage, MessageId, RecordView};
@@ -484,8 +484,8 @@ async fn a_delayed_message_arrives_when_it_is_due() {
     broker.shutdown().await;
 }
 
-/// Runs a test with the broker's own kind of runtime, in which the sends of all connections share a write
-/// ([`broker::group_commit`]).
+/// Runs a test with the broker's own kind of runtime, in which the sends of all connections share a
+/// write ([`broker::group_commit`]).
 fn in_turns(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     broker::messaging::group_commit::install(&mut runtime)
@@ -504,7 +504,7 @@ fn under_sync_flush_an_answer_means_flushed() {
 async fn flushed_when_answered() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start(BrokerConfig {
-        flush_disk_type: broker::config::FlushDiskType::SyncFlush,
+        flush_disk_type: config::broker::FlushDiskType::SyncFlush,
         ..config(directory.path(), "b", None)
     })
     .await;
@@ -697,20 +697,24 @@ async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
         listen_port: port,
         ..config(directory.path(), "other", None)
     };
-    let error = Broker::start(taken.validate().unwrap()).await.unwrap_err();
+    let error = Broker::start(BrokerSettings::new(taken).unwrap())
+        .await
+        .unwrap_err();
     assert_eq!(
         error.to_string(),
         format!("cannot listen on 127.0.0.1:{port}")
     );
     let locked = config(directory.path(), "b", None);
-    let error = Broker::start(locked.validate().unwrap()).await.unwrap_err();
+    let error = Broker::start(BrokerSettings::new(locked).unwrap())
+        .await
+        .unwrap_err();
     assert!(
         error.to_string().contains("in use by another process"),
         "{error}"
     );
     std::fs::write(directory.path().join("file"), "").unwrap();
     let nowhere = config(directory.path(), "file", None);
-    let error = Broker::start(nowhere.validate().unwrap())
+    let error = Broker::start(BrokerSettings::new(nowhere).unwrap())
         .await
         .unwrap_err();
     assert!(error.to_string().contains("file"), "{error}");
@@ -731,7 +735,7 @@ async fn the_fast_port_serves_everything_but_pulls() {
             listen_port: free.max(1_024),
             ..config(directory.path(), "b", None)
         };
-        if let Ok(broker) = Broker::start(config.validate().unwrap()).await {
+        if let Ok(broker) = Broker::start(BrokerSettings::new(config).unwrap()).await {
             break broker;
         }
     };
@@ -843,7 +847,9 @@ async fn probes_say_why_a_broker_is_not_ready() {
         namesrv_addr: nobody.to_string(),
         ..config(directory.path(), "lost", None)
     };
-    let lost = Broker::start(lost.validate().unwrap()).await.unwrap();
+    let lost = Broker::start(BrokerSettings::new(lost).unwrap())
+        .await
+        .unwrap();
     until("the reason is known", || {
         lost.ready()
             .unwrap_err()
@@ -1066,7 +1072,7 @@ async fn probes_and_metrics_are_served_over_http() {
             http_port: free,
             ..config(directory.path(), "b", Some(&names))
         };
-        if let Ok(broker) = Broker::start(config.validate().unwrap()).await {
+        if let Ok(broker) = Broker::start(BrokerSettings::new(config).unwrap()).await {
             break (broker, free);
         }
     };
@@ -1100,7 +1106,7 @@ async fn probes_and_metrics_are_served_over_http() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_synchronous_master_without_a_slave_says_so() {
     let directory = tempfile::tempdir().unwrap();
-    let role = broker::config::BrokerRole::SyncMaster;
+    let role = config::broker::BrokerRole::SyncMaster;
     let broker = start(BrokerConfig {
         broker_role: role,
         ..config(directory.path(), "b", None)

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broker::BrokerConfig;
-use broker::config::BrokerRole;
-use broker::topic::LEASE_TOPIC;
+use broker::{BrokerConfig, BrokerSettings};
+use broker_core::metadata::topic::LEASE_TOPIC;
+use config::broker::BrokerRole;
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
@@ -647,7 +647,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     let clock = Arc::new(JumpingClock::default());
     let mut config = small(directory.path());
     config.broker_name = "broker-a".to_owned();
-    let settings = config.validate().unwrap();
+    let settings = BrokerSettings::new(config).unwrap();
     let same_clock = Arc::clone(&clock) as Arc<dyn Clock>;
     let broker = broker::Broker::start_with_clock(settings, same_clock);
     let broker = broker.await.unwrap();

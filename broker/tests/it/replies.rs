@@ -1,4 +1,5 @@
-//! Request-reply: a consumer's reply reaches the producer that asked, whichever master the consumer has chosen.
+//! Request-reply: a consumer's reply reaches the producer that asked, whichever master the consumer
+//! has chosen.
 
 use std::sync::Arc;
 
@@ -47,7 +48,8 @@ async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
         .client
         .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
     let register = async {
-        // A connection's requests are read in their order, so the broker has the reply when it answers this one.
+        // A connection's requests are read in their order, so the broker has the reply when it
+        // answers this one.
         let next = RemotingCommand::request(request_code::GET_BROKER_CONFIG);
         consumer.call(next).await;
         producer.call(heartbeat("10.0.0.1@new")).await

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::{Broker, BrokerConfig};
+use broker::{Broker, BrokerConfig, BrokerSettings};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::{RemotingCommand, SerializeType, request_code};
 use remoting::{ClientConfig, RemotingClient};
@@ -51,7 +51,9 @@ pub(crate) fn small(store: &Path) -> BrokerConfig {
 }
 
 pub(crate) async fn start(config: BrokerConfig) -> Arc<Broker> {
-    Broker::start(config.validate().unwrap()).await.unwrap()
+    Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap()
 }
 
 pub(crate) struct TestClient {
@@ -131,8 +133,8 @@ pub(crate) fn pull(
         .with_ext("expressionType", "TAG")
 }
 
-/// The value of a series in the response of `/metrics`: the first with this name that has all these labels, such as
-/// `topic="T"`.
+/// The value of a series in the response of `/metrics`: the first with this name that has all these
+/// labels, such as `topic="T"`.
 pub(crate) fn metric(metrics: &str, name: &str, labels: &[&str]) -> Option<f64> {
     let line = metrics.lines().find(|line| {
         line.split('{').next() == Some(name) && labels.iter().all(|label| line.contains(label))

@@ -1,9 +1,10 @@
-//! Directories of earlier brokers whose tables do not fit their log, or whose topics need another kind of storage.
+//! Directories of earlier brokers whose tables do not fit their log, or whose topics need another
+//! kind of storage.
 
 use std::fs;
 use std::path::Path;
 
-use broker::Broker;
+use broker::{Broker, BrokerSettings};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 
@@ -53,7 +54,8 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
     broker.shutdown().await;
 }
 
-/// The same for messages with a delivery time. Their progress is in `timers/` and, for Apache's broker, in `config/`.
+/// The same for messages with a delivery time. Their progress is in `timers/` and, for Apache's
+/// broker, in `config/`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timer_progress_beyond_an_empty_log_loses_no_message() {
     let directory = tempfile::tempdir().unwrap();
@@ -91,7 +93,8 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
     broker.shutdown().await;
 }
 
-/// A consumer keeps its offset in memory while its master restarts without the messages that it had read.
+/// A consumer keeps its offset in memory while its master restarts without the messages that it had
+/// read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
     let directory = tempfile::tempdir().unwrap();
@@ -169,7 +172,7 @@ async fn topics_that_need_another_kind_of_storage_are_refused() {
     let topics = r#"{"dataVersion":{"counter":1},"topicConfigTable":{"batches":{"attributes":{"queue.type":"BatchCQ"},
         "perm":6,"readQueueNums":1,"writeQueueNums":1,"topicName":"batches"}}}"#;
     write_config(directory.path(), "topics.json", topics);
-    let config = small(directory.path()).validate().unwrap();
+    let config = BrokerSettings::new(small(directory.path())).unwrap();
     let error = Broker::start(config).await.unwrap_err().to_string();
     assert!(
         error.contains("topics.json cannot be taken over: topic batches has queue.type"),

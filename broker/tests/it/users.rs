@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use admin::AdminClient;
-use broker::config::Redacted;
 use broker::{Broker, BrokerConfig};
+use config::key::Redacted;
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 

@@ -1,4 +1,5 @@
-//! Kills brokers with `kill -9` while messages are sent. Afterwards every acknowledged message must be at its offset.
+//! Kills brokers with `kill -9` while messages are sent. Afterwards every acknowledged message must
+//! be at its offset.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -1,6 +1,7 @@
-//! Kills a master, its slave, or both. A synchronous master acknowledges a message (code 0) only when the slave has it,
-//! too, so neither of them may lose one. With an asynchronous master the slave may lack the end of the log. The test
-//! measures how much at each kill, and the slave must get it when the master is back.
+//! Kills a master, its slave, or both. A synchronous master acknowledges a message (code 0) only
+//! when the slave has it, too, so neither of them may lose one. With an asynchronous master the
+//! slave may lack the end of the log. The test measures how much at each kill, and the slave must
+//! get it when the master is back.
 //!
 //! `ROCKETCLUSTER_KILLS` is the number of random kills; `ROCKETCLUSTER_SEED` repeats a run.
 
@@ -137,7 +138,8 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     };
     for round in 0..number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
         load.acknowledged(100 + draw.below(400)).await;
-        // Waits for a slave that follows; otherwise the measured lag would be that of an earlier kill.
+        // Waits for a slave that follows; otherwise the measured lag would be that of an earlier
+        // kill.
         let begun = Instant::now();
         until("the slave follows", async || {
             let status = admin.ha_status(&master.address).await;

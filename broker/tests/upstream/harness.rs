@@ -18,10 +18,11 @@ use remoting::client::RemotingClient;
 pub(crate) const QUEUES: i32 = 4;
 pub(crate) const TOPIC: &str = "Moved";
 pub(crate) const GROUP: &str = "movers";
-/// A delay level that is short enough for a scenario, see `messageDelayLevel` in [`MixedCluster::conf`].
+/// A delay level that is short enough for a scenario, see `messageDelayLevel` in
+/// [`MixedCluster::conf`].
 pub(crate) const DELAY_LEVEL: i32 = 2;
-/// JVMs start slowly on a small machine. A wait fails only when no scenario has sent or received a message for this
-/// long.
+/// JVMs start slowly on a small machine. A wait fails only when no scenario has sent or received a
+/// message for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit for one answer of a busy server.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -148,9 +149,9 @@ impl MixedCluster {
         ServerProcess::start(command, conf)
     }
 
-    /// An address for one of Apache's servers. They may listen on every address, so the port and its neighbours must be
-    /// free everywhere. Ports are returned only once, and are below those that the system gives to outgoing
-    /// connections.
+    /// An address for one of Apache's servers. They may listen on every address, so the port and
+    /// its neighbours must be free everywhere. Ports are returned only once, and are below those
+    /// that the system gives to outgoing connections.
     pub(crate) fn java_address(&self) -> String {
         static TURN: AtomicU32 = AtomicU32::new(0);
         const STEP: u32 = 10;
@@ -257,7 +258,8 @@ pub(crate) fn send(topic: &str, queue: i32, body: &str, properties: &str) -> Rem
 }
 
 impl MixedCluster {
-    /// Repeats a send until it is accepted, because a broker begins to serve before its topics exist.
+    /// Repeats a send until it is accepted, because a broker begins to serve before its topics
+    /// exist.
     pub(crate) async fn sent(&self, address: &str, queue: i32, body: &str, properties: &str) {
         until(&format!("{body} taken by {address}"), async || {
             let response = self
@@ -271,7 +273,8 @@ impl MixedCluster {
         moved();
     }
 
-    /// Fills several log files with messages, and creates a delayed message, a group with offsets, and an empty topic.
+    /// Fills several log files with messages, and creates a delayed message, a group with offsets,
+    /// and an empty topic.
     pub(crate) async fn fill(&self, address: &str, name: &str, count: i32) {
         let topic = protocol::body::TopicConfig::new(TOPIC, QUEUES, 6);
         let empty = protocol::body::TopicConfig::new(format!("Empty{name}"), 3, 6);
@@ -311,7 +314,8 @@ impl MixedCluster {
         info.get("commitLogMaxOffset")?.parse().ok()
     }
 
-    /// Every message of the topic by queue and offset: its body, its position in the log, and its properties.
+    /// Every message of the topic by queue and offset: its body, its position in the log, and its
+    /// properties.
     pub(crate) async fn messages(&self, address: &str) -> BTreeMap<(i32, i64), (String, String)> {
         let mut found = BTreeMap::new();
         for queue in 0..QUEUES {
@@ -354,7 +358,8 @@ impl MixedCluster {
         table
     }
 
-    /// Checks that a slave has everything of its master: the whole log, messages, offsets, topics and groups.
+    /// Checks that a slave has everything of its master: the whole log, messages, offsets, topics
+    /// and groups.
     pub(crate) async fn same(&self, master: &str, slave: &str) -> usize {
         until(&format!("{slave} has all of {master}'s log"), async || {
             let ends = (self.end_of_log(master).await, self.end_of_log(slave).await);

@@ -1,7 +1,8 @@
-//! Our broker and Apache's in one group: each follows the other as a slave, and a running cluster is migrated with the
-//! commands of `docs/migration.md`; and what Apache's broker decides about users and permissions. `tests/clients/run.sh replication` runs this, because it downloads the jars of
-//! Apache's servers. `ORIGINAL_SERVERS` is a directory with `servers-4.9.7/lib` and `servers-5.3.3/lib`, and with
-//! `java-4.9.8/lib` for mqadmin.
+//! Our broker and Apache's in one group: each follows the other as a slave, and a running cluster
+//! is migrated with the commands of `docs/migration.md`; and what Apache's broker decides about
+//! users and permissions. `tests/clients/run.sh replication` runs this, because it downloads the
+//! jars of Apache's servers. `ORIGINAL_SERVERS` is a directory with `servers-4.9.7/lib` and
+//! `servers-5.3.3/lib`, and with `java-4.9.8/lib` for mqadmin.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 
@@ -34,7 +35,8 @@ async fn run() {
     };
     let only = std::env::args().nth(1).unwrap_or_default();
     let jars = Arc::new(jars);
-    // Each scenario runs one or two JVMs, so the number of cores limits how many run at the same time.
+    // Each scenario runs one or two JVMs, so the number of cores limits how many run at the same
+    // time.
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let turns = Rc::new(Semaphore::new(cores));
     let in_turn = |scenario: Pin<Box<dyn Future<Output = String>>>| {

@@ -1,4 +1,5 @@
-//! Migrates a running cluster of Apache's brokers to ours, with the commands of `docs/migration.md`.
+//! Migrates a running cluster of Apache's brokers to ours, with the commands of
+//! `docs/migration.md`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -43,7 +44,8 @@ struct ProducerProgress {
     stop: AtomicBool,
 }
 
-/// A producer that updates its route for each message and uses the writable queues of brokers with a master.
+/// A producer that updates its route for each message and uses the writable queues of brokers with
+/// a master.
 async fn produce(names: String, sent: Arc<ProducerProgress>) {
     let admin = admin::AdminClient::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
@@ -93,8 +95,8 @@ async fn produce(names: String, sent: Arc<ProducerProgress>) {
     }
 }
 
-/// A consumer of the migrated group. It reads from the slave while there is no master, and commits its offsets to any
-/// broker that accepts them.
+/// A consumer of the migrated group. It reads from the slave while there is no master, and commits
+/// its offsets to any broker that accepts them.
 #[derive(Default)]
 struct ConsumerProgress {
     found: std::sync::Mutex<BTreeMap<(i32, i64), String>>,

@@ -6,7 +6,8 @@ use crate::harness::*;
 const BEFORE: i32 = 1_000;
 const AFTER: i32 = 200;
 
-/// Our slave copies everything from an Apache master, beginning with the oldest file, and keeps up with it.
+/// Our slave copies everything from an Apache master, beginning with the oldest file, and keeps up
+/// with it.
 pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> String {
     let names = scene.name_server().await;
     let (master, slave) = (scene.java_address(), scene.our_address(30911));
@@ -51,7 +52,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     format!("{all} messages the same")
 }
 
-/// An Apache slave gets what it expects from our master: a new one begins with the last file and then gets everything.
+/// An Apache slave gets what it expects from our master: a new one begins with the last file and
+/// then gets everything.
 pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> String {
     let names = scene.name_server().await;
     let (master, slave) = (scene.our_address(30911), scene.java_address());
@@ -82,7 +84,8 @@ pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> St
     .await;
     let first = scene.same(&master, &slave).await;
     assert_eq!(first, (AFTER + 1) as usize);
-    // Our master is stopped; everything can be read from the Apache slave. It continues when our master is back.
+    // Our master is stopped; everything can be read from the Apache slave. It continues when our
+    // master is back.
     ours.stop().await;
     assert_eq!(scene.messages(&slave).await.len(), first);
     let conf = scene.directory.path().join("master.conf");

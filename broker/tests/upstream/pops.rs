@@ -1,4 +1,5 @@
-//! Our broker takes over a store whose messages are on lease with consumers that pop, and hands it back.
+//! Our broker takes over a store whose messages are on lease with consumers that pop, and hands it
+//! back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,8 @@ struct PoppedMessage {
 }
 
 impl MixedCluster {
-    /// Pops up to 32 messages, as Java's consumer does (upstream `MQClientAPIImpl.processPopResponse`).
+    /// Pops up to 32 messages, as Java's consumer does (upstream
+    /// `MQClientAPIImpl.processPopResponse`).
     async fn pop(&self, address: &str, group: &str) -> Vec<PoppedMessage> {
         let fields = [
             ("consumerGroup", group),
@@ -99,7 +101,8 @@ impl MixedCluster {
         );
     }
 
-    /// Pops and acknowledges until each of these messages has come. Returns those that came besides them.
+    /// Pops and acknowledges until each of these messages has come. Returns those that came besides
+    /// them.
     async fn receive(
         &self,
         address: &str,
@@ -134,8 +137,8 @@ fn now_ms() -> u128 {
     since.as_millis()
 }
 
-/// Consumers of Apache's broker have messages when ours takes over. Those that they have acknowledged do not come again,
-/// all others do. Then the same in the other direction.
+/// Consumers of Apache's broker have messages when ours takes over. Those that they have
+/// acknowledged do not come again, all others do. Then the same in the other direction.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let (theirs, ours) = (scene.java_address(), scene.our_address(30911));

@@ -1,5 +1,5 @@
-//! One request of each code, and who sends it. Apache's broker was asked with them for `decisions-5.3.3.txt`, and the test of
-//! our own table of requests sends the same.
+//! One request of each code, and who sends it. Apache's broker was asked with them for
+//! `decisions-5.3.3.txt`, and the test of our own table of requests sends the same.
 
 use std::fmt::Write as _;
 
@@ -86,8 +86,8 @@ pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
         .collect()
 }
 
-/// The row of a code in the table: `yes` or `no` for each asker, then the actions of which one is enough. `allowed` has the
-/// decision about each of the [`asks`].
+/// The row of a code in the table: `yes` or `no` for each asker, then the actions of which one is
+/// enough. `allowed` has the decision about each of the [`asks`].
 pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
     let mut row = format!("{request:<7} {:<42}", code::name(request));
     let (by_name, by_action) = allowed.split_at(ASKERS.len());
@@ -115,7 +115,8 @@ pub(crate) fn title() -> String {
     format!("{:<7} {:<42} {columns} actions", "code", "request")
 }
 
-/// A request with this code that names a topic and a group, in all fields that Apache's broker wants to have.
+/// A request with this code that names a topic and a group, in all fields that Apache's broker
+/// wants to have.
 fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
     let mut command = RemotingCommand::request(request);
     let texts = [

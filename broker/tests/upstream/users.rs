@@ -1,4 +1,5 @@
-//! Users and permissions of Apache's 5.3.3 broker: what it decides about each request, and how its users come to ours.
+//! Users and permissions of Apache's 5.3.3 broker: what it decides about each request, and how its
+//! users come to ours.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -80,7 +81,8 @@ fn disabled() -> (UserInfo, AclInfo) {
     (user, AclInfo { policies, subject })
 }
 
-/// Whether access control has refused the request. Apache's broker has the same code for some wrong requests.
+/// Whether access control has refused the request. Apache's broker has the same code for some wrong
+/// requests.
 fn is_refusal(response: Option<&RemotingCommand>) -> bool {
     const REASONS: [&str; 3] = [
         "username cannot be null",

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{AdminClient, Result};
 use protocol::body::{
     CreateTopicListRequestBody, DataVersion, SubscriptionGroupList, TopicConfig,
     TopicConfigSerializeWrapper,
 };
+
+use super::{AdminClient, Result};
 
 /// Prefixes of topics that brokers create themselves when they need them.
 const AUTO_CREATED_PREFIXES: [&str; 4] =
@@ -15,7 +16,8 @@ const AUTO_CREATED_PREFIXES: [&str; 4] =
 const BATCH_SIZE: usize = 1_000;
 
 impl AdminClient {
-    /// All topics of a broker but those that it made itself; `None` if its table still has this version.
+    /// All topics of a broker but those that it made itself; `None` if its table still has this
+    /// version.
     pub async fn user_topics(
         &self,
         broker: &str,
@@ -31,7 +33,8 @@ impl AdminClient {
         Ok(Some(table))
     }
 
-    /// Creates topics with the settings that another broker has. Those that exist get at least as many queues.
+    /// Creates topics with the settings that another broker has. Those that exist get at least as
+    /// many queues.
     pub async fn copy_topics(&self, from: &str, to: &str, topics: &BTreeSet<String>) -> Result<()> {
         if topics.is_empty() {
             return Ok(());
@@ -81,7 +84,8 @@ fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
     !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(starts)
 }
 
-/// The settings of a topic on its new broker. A topic that is there already keeps its settings and gets more queues.
+/// The settings of a topic on its new broker. A topic that is there already keeps its settings and
+/// gets more queues.
 fn merged(source: &TopicConfig, there: Option<&TopicConfig>) -> TopicConfig {
     let Some(there) = there else {
         return source.clone();

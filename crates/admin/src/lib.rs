@@ -1,5 +1,5 @@
-//! Typed functions for administrative requests to name servers and brokers, used by the operator and the command line.
-//! Each call sends a request and waits for its response; nothing is cached.
+//! Typed functions for administrative requests to name servers and brokers, used by the operator
+//! and the command line. Each call sends a request and waits for its response; nothing is cached.
 
 mod copy_metadata;
 mod metadata;
@@ -15,16 +15,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tracing::Instrument as _;
-
-pub use self::metadata::{GROUP_TOPIC_PREFIXES, MetadataFields, MetadataKind};
-pub use self::names::*;
-use self::paging::{PageAssembler, PagingStep, TablePage};
-pub use self::produce::{SendResult, TEMPLATE_TOPIC, publish_queues, send_to, unique_id};
-pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
-pub use self::users::SignInOutcome;
 use config::properties::{self, Properties};
 use protocol::body::*;
 use protocol::compression::{DecompressError, decompress};
@@ -36,6 +26,16 @@ use protocol::{
 use remoting::client::RemotingClient;
 use remoting::connection::InvokeError;
 use remoting::signature::Credentials;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tracing::Instrument as _;
+
+pub use self::metadata::{GROUP_TOPIC_PREFIXES, MetadataFields, MetadataKind};
+pub use self::names::*;
+use self::paging::{PageAssembler, PagingStep, TablePage};
+pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
+pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
+pub use self::users::SignInOutcome;
 
 /// Why a call has no result.
 #[derive(Debug, thiserror::Error)]
@@ -209,7 +209,8 @@ impl AdminClient {
     /// Limit of one call, the same as in mqadmin.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// `name_servers` is a list such as `host:port;host2:port`. It may be empty if only brokers are called.
+    /// `name_servers` is a list such as `host:port;host2:port`. It may be empty if only brokers are
+    /// called.
     pub fn new(client: RemotingClient, name_servers: impl Into<String>) -> Self {
         Self {
             client,
@@ -297,8 +298,8 @@ impl AdminClient {
         Err(last)
     }
 
-    /// Sends a request to every name server, because they do not exchange data. All are tried; the first error is
-    /// returned.
+    /// Sends a request to every name server, because they do not exchange data. All are tried; the
+    /// first error is returned.
     async fn call_every_name_server(
         &self,
         request: RemotingCommand,
@@ -356,8 +357,8 @@ impl AdminClient {
         header(address, &response)
     }
 
-    /// Reads a whole table page by page. Brokers without paging send it at once. Returns `None` if the table still has
-    /// the version `known`.
+    /// Reads a whole table page by page. Brokers without paging send it at once. Returns `None` if
+    /// the table still has the version `known`.
     async fn fetch_paged_table<B: DeserializeOwned, T>(
         &self,
         broker: &str,
@@ -415,7 +416,8 @@ fn header<T: DeserializeOwned>(address: &str, response: &RemotingCommand) -> Res
     })
 }
 
-/// Parses a body. A missing one counts as an empty object, because some of upstream's handlers answer without a body.
+/// Parses a body. A missing one counts as an empty object, because some of upstream's handlers
+/// answer without a body.
 fn body<T: DeserializeOwned>(address: &str, response: &RemotingCommand) -> Result<T> {
     let text: &[u8] = if response.body.is_empty() {
         b"{}"
@@ -623,8 +625,8 @@ impl AdminClient {
         }
     }
 
-    /// Removes the write permission from every topic of a broker name, on one name server. Returns the number of
-    /// changed topics.
+    /// Removes the write permission from every topic of a broker name, on one name server. Returns
+    /// the number of changed topics.
     pub async fn wipe_write_perm_on(&self, name_server: &str, broker_name: &str) -> Result<i32> {
         let header = WipeWritePermOfBrokerRequestHeader {
             broker_name: broker_name.to_owned(),
@@ -667,8 +669,8 @@ impl AdminClient {
         .map(drop)
     }
 
-    /// Deletes a topic on every name server. Brokers that still have the topic register it again, so delete it there
-    /// first.
+    /// Deletes a topic on every name server. Brokers that still have the topic register it again,
+    /// so delete it there first.
     pub async fn delete_topic_in_name_servers(
         &self,
         topic: &str,
@@ -713,7 +715,8 @@ impl AdminClient {
         Ok(self.json::<KVTable>(broker, request).await?.table)
     }
 
-    /// The messages that wait for their delivery time, by topic. Brokers without timers refuse this.
+    /// The messages that wait for their delivery time, by topic. Brokers without timers refuse
+    /// this.
     pub async fn timer_metrics(&self, broker: &str) -> Result<BTreeMap<String, TimerMetric>> {
         let request = RemotingCommand::request(request_code::GET_TIMER_METRICS);
         Ok(self
@@ -738,8 +741,8 @@ impl AdminClient {
         })
     }
 
-    /// Changes keys in the running broker. Returns the remark of the response, which says whether the change survives a
-    /// restart.
+    /// Changes keys in the running broker. Returns the remark of the response, which says whether
+    /// the change survives a restart.
     pub async fn update_broker_config(
         &self,
         broker: &str,
@@ -767,9 +770,9 @@ impl AdminClient {
         .await
     }
 
-    /// Asks the leader to transfer its leadership to a member, or to the follower with the most complete log. Returns
-    /// when the transfer has begun. The leader refuses if the member is too far behind. Other members answer
-    /// `SERVICE_NOT_AVAILABLE` (14) and name the leader.
+    /// Asks the leader to transfer its leadership to a member, or to the follower with the most
+    /// complete log. Returns when the transfer has begun. The leader refuses if the member is too
+    /// far behind. Other members answer `SERVICE_NOT_AVAILABLE` (14) and name the leader.
     pub async fn dledger_transfer_leadership(
         &self,
         leader: &str,
@@ -785,9 +788,9 @@ impl AdminClient {
         .await
     }
 
-    /// Asks the leader to add a member as a learner. The learner becomes a voter when it has caught up. Returns when
-    /// the change is proposed. Only one change is possible at a time, so after an error the caller may try again. It
-    /// also succeeds if the member is already in the group.
+    /// Asks the leader to add a member as a learner. The learner becomes a voter when it has caught
+    /// up. Returns when the change is proposed. Only one change is possible at a time, so after an
+    /// error the caller may try again. It also succeeds if the member is already in the group.
     pub async fn dledger_add_member(&self, leader: &str, id: &str, address: &str) -> Result<()> {
         let header = DLedgerAddMemberRequestHeader {
             id: id.to_owned(),
@@ -797,7 +800,8 @@ impl AdminClient {
             .await
     }
 
-    /// Asks the leader to remove a member other than itself. It also succeeds if the member is not in the group.
+    /// Asks the leader to remove a member other than itself. It also succeeds if the member is not
+    /// in the group.
     pub async fn dledger_remove_member(&self, leader: &str, id: &str) -> Result<()> {
         let header = DLedgerRemoveMemberRequestHeader { id: id.to_owned() };
         self.call_unit(
@@ -887,7 +891,8 @@ impl AdminClient {
             .await
     }
 
-    /// Like [`AdminClient::create_topic`], with changes of attributes as the protocol has them: `+key=value,-key`.
+    /// Like [`AdminClient::create_topic`], with changes of attributes as the protocol has them:
+    /// `+key=value,-key`.
     pub async fn change_topic(
         &self,
         broker: &str,
@@ -1046,8 +1051,8 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// The configuration of one group; `None` if the broker does not have the group. This reads all groups, because
-    /// brokers of 4.9 have no request for one.
+    /// The configuration of one group; `None` if the broker does not have the group. This reads all
+    /// groups, because brokers of 4.9 have no request for one.
     pub async fn subscription_group(
         &self,
         broker: &str,
@@ -1305,8 +1310,8 @@ impl AdminClient {
         .await
     }
 
-    /// For each queue of a topic on one broker: the times of its first and last message and of the last one that the
-    /// group has consumed, and how long the next one has been waiting.
+    /// For each queue of a topic on one broker: the times of its first and last message and of the
+    /// last one that the group has consumed, and how long the next one has been waiting.
     pub async fn consume_time_span(
         &self,
         broker: &str,
@@ -1382,7 +1387,8 @@ impl AdminClient {
         Ok(messages(broker, &response)?.into_iter().next())
     }
 
-    /// Messages with this key or unique key. The broker compares only hashes, so other keys are removed here.
+    /// Messages with this key or unique key. The broker compares only hashes, so other keys are
+    /// removed here.
     pub async fn query_message(
         &self,
         broker: &str,
@@ -1452,7 +1458,8 @@ impl AdminClient {
             .await
     }
 
-    /// Pulls once without waiting: returns the messages from `queue_offset` on, and the next offset.
+    /// Pulls once without waiting: returns the messages from `queue_offset` on, and the next
+    /// offset.
     pub async fn pull(
         &self,
         broker: &str,

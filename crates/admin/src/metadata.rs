@@ -1,24 +1,24 @@
-//! Topics, consumer groups and users as JSON objects with upstream's names, for callers that compare or change only some of
-//! their fields.
+//! Topics, consumer groups and users as JSON objects with upstream's names, for callers that
+//! compare or change only some of their fields.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
-
-use super::{AdminClient, AdminError, Result};
 use protocol::body::{
     AclInfo, DataVersion, PolicyEntryInfo, PolicyInfo, SubscriptionGroupConfig, TopicConfig,
     UserInfo,
 };
 use protocol::response_code;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::{AdminClient, AdminError, Result};
 
 /// The fields of one topic, consumer group or user.
 pub type MetadataFields = Map<String, Value>;
 
-/// Topics that exist only for a consumer group, by the beginning of their names: for repeated and for given-up
-/// messages.
+/// Topics that exist only for a consumer group, by the beginning of their names: for repeated and
+/// for given-up messages.
 pub const GROUP_TOPIC_PREFIXES: [&str; 2] = ["%RETRY%", "%DLQ%"];
 
 /// A table that every broker has.
@@ -26,7 +26,8 @@ pub const GROUP_TOPIC_PREFIXES: [&str; 2] = ["%RETRY%", "%DLQ%"];
 pub enum MetadataKind {
     Topics,
     ConsumerGroups,
-    /// Only for super users. A row has the permissions, too; those of the type `Custom` are ordered by their resources.
+    /// Only for super users. A row has the permissions, too; those of the type `Custom` are ordered
+    /// by their resources.
     Users,
 }
 
@@ -37,8 +38,8 @@ const POLICY_TYPE: &str = "policyType";
 const DEFAULT: &str = "Default";
 
 impl AdminClient {
-    /// The rows of a table that `wanted` selects by name; `None` if the table still has the version `known`. The table of
-    /// users has no version.
+    /// The rows of a table that `wanted` selects by name; `None` if the table still has the version
+    /// `known`. The table of users has no version.
     pub async fn settings(
         &self,
         broker: &str,
@@ -71,8 +72,8 @@ impl AdminClient {
         })
     }
 
-    /// Creates or changes a row. `before` has the row's current fields. Fields that are missing in `after` get the
-    /// defaults of a new row.
+    /// Creates or changes a row. `before` has the row's current fields. Fields that are missing in
+    /// `after` get the defaults of a new row.
     pub async fn set_settings(
         &self,
         broker: &str,
@@ -187,7 +188,8 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Deletes a row with everything that belongs to it: messages, or offsets and the group's own topics.
+    /// Deletes a row with everything that belongs to it: messages, or offsets and the group's own
+    /// topics.
     pub async fn delete_settings(
         &self,
         broker: &str,
@@ -264,8 +266,8 @@ fn typed<T: DeserializeOwned>(broker: &str, fields: &MetadataFields) -> Result<T
     })
 }
 
-/// The change in the form of the protocol: `+key=value,-key`. Brokers refuse to set an attribute that cannot be changed
-/// again, even to the same value, so only differences are in it.
+/// The change in the form of the protocol: `+key=value,-key`. Brokers refuse to set an attribute
+/// that cannot be changed again, even to the same value, so only differences are in it.
 fn attribute_changes(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,

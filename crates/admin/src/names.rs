@@ -1,25 +1,27 @@
-//! What routes, permissions, versions and names of topics and groups mean. All tools show them in the same way.
+//! What routes, permissions, versions and names of topics and groups mean. All tools show them in
+//! the same way.
 
 use std::collections::BTreeMap;
 
-use super::MessageExt;
 use protocol::body::{
     BrokerData, ConsumeStats, ConsumeType, ConsumerConnection, OffsetWrapper, PERM_READ,
     PERM_WRITE, TopicRouteData,
 };
+use protocol::constants::MASTER_ID;
 
-/// The broker id of a master.
-pub const MASTER_ID: i64 = 0;
+use super::MessageExt;
 
 /// The consumer group as which tools read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
-/// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach the brokers' own: the
-/// `host:port` inside → the one outside. The keys are the addresses that brokers register, and those of their gRPC ports.
+/// Namespace of the name servers' key-value tables with the addresses for clients that cannot reach
+/// the brokers' own: the `host:port` inside → the one outside. The keys are the addresses that
+/// brokers register, and those of their gRPC ports.
 pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
 
-/// The addresses of the masters, by broker name. While a group has no master, another replica stands in: it answers requests,
-/// and refuses changes with a reason, so nobody takes them for done.
+/// The addresses of the masters, by broker name. While a group has no master, another replica
+/// stands in: it answers requests, and refuses changes with a reason, so nobody takes them for
+/// done.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()
@@ -89,8 +91,9 @@ pub fn consumer_lag(stats: &ConsumeStats) -> i64 {
     stats.offset_table.values().map(OffsetWrapper::lag).sum()
 }
 
-/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`). `brokers`: the broker
-/// that has stored the message, with its group. `members` and `stats`: what brokers know of the group.
+/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`).
+/// `brokers`: the broker that has stored the message, with its group. `members` and `stats`: what
+/// brokers know of the group.
 pub fn track_type(
     message: &MessageExt,
     brokers: &[&str],

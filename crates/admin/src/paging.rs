@@ -11,7 +11,8 @@ pub(super) struct TablePage<T> {
     pub(super) version: DataVersion,
     /// Rows by name.
     pub(super) rows: BTreeMap<String, T>,
-    /// Number of rows of the whole table; `None` if the broker has no paging, so that this page is the whole table.
+    /// Number of rows of the whole table; `None` if the broker has no paging, so that this page is
+    /// the whole table.
     pub(super) total: Option<usize>,
 }
 

@@ -2,14 +2,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{AdminClient, AdminError, MASTER_ID, Result, header};
 use protocol::body::{MessageQueue, PERM_INHERIT, PERM_WRITE, TopicRouteData};
+use protocol::constants::{AUTO_CREATE_TOPIC_KEY_TOPIC, MASTER_ID};
 use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
 use protocol::message::java_string_hash;
 use protocol::{RemotingCommand, request_code, response_code};
 
-/// Brokers create a topic like this one when its first message arrives.
-pub const TEMPLATE_TOPIC: &str = "TBW102";
+use super::{AdminClient, AdminError, Result, header};
 
 /// The number of queues that a producer asks for when its first send creates the topic.
 const DEFAULT_QUEUES: i32 = 4;
@@ -41,7 +40,7 @@ pub async fn send_to(
     let request_header = SendMessageRequestHeader {
         producer_group: group.to_owned(),
         topic: queue.topic.clone(),
-        default_topic: TEMPLATE_TOPIC.to_owned(),
+        default_topic: AUTO_CREATE_TOPIC_KEY_TOPIC.to_owned(),
         default_topic_queue_nums: DEFAULT_QUEUES,
         queue_id: queue.queue_id,
         born_timestamp: now_ms(),
@@ -74,8 +73,8 @@ pub async fn send_to(
     })
 }
 
-/// 32 hexadecimal digits in the same format as other producers (address, process, class, time, counter). Only its
-/// uniqueness matters.
+/// 32 hexadecimal digits in the same format as other producers (address, process, class, time,
+/// counter). Only its uniqueness matters.
 pub fn unique_id(counter: u64) -> String {
     let pid = std::process::id() & 0xffff;
     format!(
@@ -118,7 +117,8 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
     queues
 }
 
-/// Whether this is the route of an existing topic. Only the template topic has the inherit bit in its permission.
+/// Whether this is the route of an existing topic. Only the template topic has the inherit bit in
+/// its permission.
 fn is_existing_topic(route: &TopicRouteData) -> bool {
     route.queue_datas.iter().all(|q| q.perm & PERM_INHERIT == 0)
 }

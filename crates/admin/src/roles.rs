@@ -1,12 +1,11 @@
-//! The current roles of brokers: master or slave according to the name servers, leader or follower according to the
-//! members themselves, and how far each is behind.
+//! The current roles of brokers: master or slave according to the name servers, leader or follower
+//! according to the members themselves, and how far each is behind.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
-use super::MASTER_ID;
 use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus};
+use protocol::constants::MASTER_ID;
+use serde::Serialize;
 
 /// The current role of a broker in its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

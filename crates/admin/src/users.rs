@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{AdminClient, AdminError, Result};
 use protocol::body::{AclInfo, HeartbeatData, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::signature::Credentials;
+
+use super::{AdminClient, AdminError, Result};
 
 /// What a broker says about a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +92,8 @@ impl AdminClient {
         Ok(found.await?.unwrap_or_default())
     }
 
-    /// Creates a user as on another broker, or changes it to be the same. Permissions are not copied.
+    /// Creates a user as on another broker, or changes it to be the same. Permissions are not
+    /// copied.
     pub async fn copy_user(&self, to: &str, user: &UserInfo) -> Result<()> {
         if user.password.is_none() {
             return Err(AdminError::HiddenPassword(user.username.clone()));
@@ -103,8 +105,8 @@ impl AdminClient {
         self.update_user(to, user).await
     }
 
-    /// Copies the users that a broker lacks from another one, with their permissions. Returns how many were copied, and how
-    /// many there are.
+    /// Copies the users that a broker lacks from another one, with their permissions. Returns how
+    /// many were copied, and how many there are.
     pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
         let (users, acls) = (self.users(from, "").await?, self.acls(from, "", "").await?);
         let there = self.users(to, "").await?;

@@ -1,9 +1,10 @@
-//! Reads command lines that were written for the start scripts of Apache's servers, for example in scripts, compose
-//! files and manifests.
+//! Reads command lines that were written for the start scripts of Apache's servers, for example in
+//! scripts, compose files and manifests.
 //!
-//! Apache's `mqnamesrv` and `mqbroker` are shell scripts that start a JVM, and both ignore arguments that are not
-//! options. So their command lines also start our servers, with a warning for each argument without effect. An unknown
-//! option is still an error, because it may be a misspelled `-c`.
+//! Apache's `mqnamesrv` and `mqbroker` are shell scripts that start a JVM, and both ignore
+//! arguments that are not options. So their command lines also start our servers, with a warning
+//! for each argument without effect. An unknown option is still an error, because it may be a
+//! misspelled `-c`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -46,7 +47,8 @@ const JVM_OPTIONS_WITH_VALUE: &[&str] = &["-cp", "-classpath"];
 
 const NO_PROXY: &str = "the proxy is not served: clients with the gRPC protocol (port 8081) cannot connect, those with the remoting protocol can";
 
-/// Splits the arguments of a command line, beginning with the program's name. `variable` reads the environment.
+/// Splits the arguments of a command line, beginning with the program's name. `variable` reads the
+/// environment.
 ///
 /// # Errors
 ///
@@ -147,7 +149,8 @@ fn with_two_dashes(word: OsString) -> OsString {
     long
 }
 
-/// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts split it, too.
+/// Splits an argument such as `-n "a:9876"`, which lists in YAML often contain. Apache's scripts
+/// split it, too.
 fn split(word: OsString) -> Vec<OsString> {
     word.to_str()
         .and_then(|text| {
@@ -182,7 +185,8 @@ fn unquoted(word: OsString) -> OsString {
         .into()
 }
 
-/// The path of a file. `file://`, `~` and environment variables are replaced, if no shell has done that.
+/// The path of a file. `file://`, `~` and environment variables are replaced, if no shell has done
+/// that.
 fn path(word: OsString, variable: &impl Fn(&str) -> Option<String>) -> OsString {
     let word = unquoted(word);
     let Some(text) = word.to_str() else {

@@ -1,9 +1,9 @@
-//! Reads Java properties, the format of `broker.conf` and `namesrv.conf`: `key = value`, comments with `#` and `!`,
-//! escapes with `\`, and lines that continue after a `\` at their end.
+//! Reads Java properties, the format of `broker.conf` and `namesrv.conf`: `key = value`, comments
+//! with `#` and `!`, escapes with `\`, and lines that continue after a `\` at their end.
 //!
-//! There is one difference to Java: spaces at the end of a value are dropped. They have no meaning for any of our keys
-//! and often cause errors such as "not a number". Bytes that are not valid UTF-8 are read as ISO-8859-1, as by Java's
-//! own loader.
+//! There is one difference to Java: spaces at the end of a value are dropped. They have no meaning
+//! for any of our keys and often cause errors such as "not a number". Bytes that are not valid
+//! UTF-8 are read as ISO-8859-1, as by Java's own loader.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -187,12 +187,14 @@ fn escape_into(out: &mut String, text: &str, key: bool) {
     }
 }
 
-/// Keys below this line of a file can be changed while the server runs, so a change of them needs no restart.
+/// Keys below this line of a file can be changed while the server runs, so a change of them needs
+/// no restart.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 
-/// The `configHash` that a server reports: the 64-bit FNV-1a hash of the file with which it started, up to the line
-/// [`DYNAMIC_MARK`] if there is one, as 16 hexadecimal digits. The operator computes the same hash of the file that it
-/// wrote (`operator_core::build::config_hash`), and so finds out whether the server runs with this file.
+/// The `configHash` that a server reports: the 64-bit FNV-1a hash of the file with which it
+/// started, up to the line [`DYNAMIC_MARK`] if there is one, as 16 hexadecimal digits. The operator
+/// computes the same hash of the file that it wrote, and so finds out whether the server runs with
+/// this file.
 pub fn config_hash(file: &[u8]) -> String {
     let mut counts = 0;
     for line in file.split_inclusive(|&byte| byte == b'\n') {
@@ -215,28 +217,14 @@ pub fn suggest_key<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> O
     let limit = (wanted.len() / 3).clamp(1, 4);
     known
         .into_iter()
-        .map(|k| (distance(&wanted, &k.to_ascii_lowercase()), k))
+        .map(|k| (strsim::levenshtein(&wanted, &k.to_ascii_lowercase()), k))
         .filter(|(d, _)| *d <= limit)
         .min()
         .map(|(_, k)| k)
 }
 
-/// Edit distance in bytes; keys are ASCII.
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.bytes().enumerate() {
-            let substituted = diagonal + usize::from(x != y);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
-}
-
-/// The environment variable for a key: `bindAddress` → `ROCKETMQ_BIND_ADDRESS`, `brokerIP1` → `ROCKETMQ_BROKER_IP1`.
+/// The environment variable for a key: `bindAddress` → `ROCKETMQ_BIND_ADDRESS`, `brokerIP1` →
+/// `ROCKETMQ_BROKER_IP1`.
 pub fn environment_name(key: &str) -> String {
     let chars: Vec<char> = key.chars().collect();
     let mut out = String::from("ROCKETMQ_");

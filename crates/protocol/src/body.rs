@@ -1,8 +1,8 @@
-//! JSON bodies with upstream's names. Read them with [`super::json::from_slice`], which accepts fastjson's dialect and
-//! treats `null` as missing. Every field has a default, as in Java.
+//! JSON bodies with upstream's names. Read them with [`super::json::from_slice`], which accepts
+//! fastjson's dialect and treats `null` as missing. Every field has a default, as in Java.
 //!
-//! Maps with message queues as keys have the type [`MessageQueueMap`]. The caller of [`super::json::to_vec`] decides
-//! how their keys are written.
+//! Maps with message queues as keys have the type [`MessageQueueMap`]. The caller of
+//! [`super::json::to_vec`] decides how their keys are written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,8 +13,7 @@ use serde::de::{DeserializeOwned, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::LanguageCode;
-use super::json;
+use super::{LanguageCode, json};
 
 macro_rules! bodies {
     ($($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty),* $(,)? })*) => {
@@ -27,8 +26,8 @@ macro_rules! bodies {
     };
 }
 
-/// Enums that are strings in JSON. An unknown name becomes `Unknown` and does not make a body unreadable. The variants
-/// have upstream's order, because some clients send the ordinal.
+/// Enums that are strings in JSON. An unknown name becomes `Unknown` and does not make a body
+/// unreadable. The variants have upstream's order, because some clients send the ordinal.
 macro_rules! names {
     ($($(#[$meta:meta])* $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $text:literal),* $(,)? })*) => {
         $(
@@ -173,8 +172,8 @@ impl MessageQueue {
     }
 }
 
-/// A map with message queues as keys. In JSON the keys are objects, or strings that contain an object, see
-/// [`json::QueueKeyStyle`].
+/// A map with message queues as keys. In JSON the keys are objects, or strings that contain an
+/// object, see [`json::QueueKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageQueueMap<V>(pub BTreeMap<MessageQueue, V>);
 
@@ -385,7 +384,8 @@ impl SubscriptionGroupConfig {
 }
 
 bodies! {
-    /// Answer to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every registration.
+    /// Answer to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every
+    /// registration.
     TopicConfigSerializeWrapper {
         data_version: DataVersion,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -422,24 +422,26 @@ bodies! {
         group_config_list: Vec<SubscriptionGroupConfig>,
     }
 
-    /// Answer to GET_ALL_CONSUMER_OFFSET (43), and content of `consumerOffset.json`. The keys have the form
-    /// `topic@group`.
+    /// Answer to GET_ALL_CONSUMER_OFFSET (43), and content of `consumerOffset.json`. The keys have
+    /// the form `topic@group`.
     ConsumerOffsetSerializeWrapper {
         #[serde(skip_serializing_if = "Option::is_none")]
         data_version: Option<DataVersion>,
         #[serde(skip_serializing_if = "Option::is_none")]
         group_topic_map: Option<BTreeMap<String, BTreeSet<String>>>,
-        /// Only in `lmqConsumerOffset.json`: the offsets of groups for light queues, which all have one queue.
+        /// Only in `lmqConsumerOffset.json`: the offsets of groups for light queues, which all have
+        /// one queue.
         #[serde(skip_serializing_if = "Option::is_none")]
         lmq_offset_table: Option<BTreeMap<String, i64>>,
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// Only in answers of our own slaves: the offsets that consumers committed to the slave, and what the master
-        /// had before.
+        /// Only in answers of our own slaves: the offsets that consumers committed to the slave,
+        /// and what the master had before.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
     }
 
-    /// Answer to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay levels.
+    /// Answer to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay
+    /// levels.
     DelayOffsetSerializeWrapper {
         #[serde(skip_serializing_if = "Option::is_none")]
         data_version: Option<DataVersion>,
@@ -462,11 +464,12 @@ pub struct RegisterBrokerBody {
     pub topic_config_serialize_wrapper: TopicConfigSerializeWrapper,
 }
 
-/// Limit of a registration body after decompression; it protects against bodies that grow enormously. A body of 16 MiB
-/// that was compressed to a tenth is still accepted.
+/// Limit of a registration body after decompression; it protects against bodies that grow
+/// enormously. A body of 16 MiB that was compressed to a tenth is still accepted.
 const MAX_INFLATED_REGISTRATION: u64 = 256 * 1024 * 1024;
 
-/// Since this version of the sender, the body is a [`RegisterBrokerBody`] and not only the wrapper of topics.
+/// Since this version of the sender, the body is a [`RegisterBrokerBody`] and not only the wrapper
+/// of topics.
 const VERSION_REGISTER_BODY: i32 = 37;
 
 /// Since this version of the sender, the compressed form ends with the mappings of static topics.
@@ -821,8 +824,8 @@ bodies! {
         spent_time_mills: i64,
     }
 
-    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all but C++ clients, answer to INVOKE_BROKER_TO_RESET_OFFSET
-    /// (222).
+    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all but C++ clients, answer to
+    /// INVOKE_BROKER_TO_RESET_OFFSET (222).
     ResetOffsetBody {
         offset_table: MessageQueueMap<i64>,
     }
@@ -848,7 +851,8 @@ bodies! {
 
     /// Messages of one pop that are acknowledged together.
     BatchAck {
-        /// A bit for each message, as in a Java `BitSet`, in base64. Bit 0 is the message at `start_offset`.
+        /// A bit for each message, as in a Java `BitSet`, in base64. Bit 0 is the message at
+        /// `start_offset`.
         #[serde(rename = "b", alias = "bitSet")]
         bit_set: String,
         #[serde(rename = "c", alias = "consumerGroup")]
@@ -1063,13 +1067,15 @@ bodies! {
         /// Transactions that are neither committed nor rolled back.
         half: i64,
         groups: Vec<UnreadByGroup>,
-        /// For how long no message has arrived, since the broker stopped to take new ones; ten minutes at most.
+        /// For how long no message has arrived, since the broker stopped to take new ones; ten
+        /// minutes at most.
         quiet_ms: i64,
         /// Messages of topics that no consumer group reads, such as dead letters, by topic.
         topics: BTreeMap<String, i64>,
     }
 
-    /// A member of a dledger group, as the leader reports it. A follower reports only ids and addresses.
+    /// A member of a dledger group, as the leader reports it. A follower reports only ids and
+    /// addresses.
     DLedgerMember {
         /// `host:port` for the other members.
         address: String,
@@ -1079,13 +1085,14 @@ bodies! {
         /// Bytes of the log that the member has not acknowledged yet.
         lag_bytes: i64,
         match_index: i64,
-        /// Whether the leadership may be transferred to the member. It may not while the disk accepts nothing, or when
-        /// the member is about to stop.
+        /// Whether the leadership may be transferred to the member. It may not while the disk
+        /// accepts nothing, or when the member is about to stop.
         may_lead: bool,
-        /// Whether the leader got a message of the member within an election timeout; true for the leader itself.
+        /// Whether the leader got a message of the member within an election timeout; true for the
+        /// leader itself.
         recently_active: bool,
-        /// Whether the member may vote and acknowledge. It may not while it may lack entries that it acknowledged
-        /// before.
+        /// Whether the member may vote and acknowledge. It may not while it may lack entries that
+        /// it acknowledged before.
         sure: bool,
         /// Whether the member is a voter; false for a learner, which only copies the log.
         voter: bool,

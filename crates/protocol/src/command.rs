@@ -112,7 +112,8 @@ impl RemotingCommand {
         }
     }
 
-    /// Upstream's response to an unknown request code. The space at the beginning is upstream's, too.
+    /// Upstream's response to an unknown request code. The space at the beginning is upstream's,
+    /// too.
     pub fn not_supported(code: i32) -> Self {
         Self::error(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -145,16 +146,17 @@ impl RemotingCommand {
         self
     }
 
-    /// Sets a compact JSON body. Message queues as keys are written as strings; for the other form see
-    /// [`super::json::to_vec`].
+    /// Sets a compact JSON body. Message queues as keys are written as strings; for the other form
+    /// see [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
         let text = super::json::to_vec(body, super::json::QueueKeyStyle::Escaped);
         self.with_body(text)
     }
 
-    /// Makes this the response to `request`, with its opaque and header format. The response to a oneway request keeps the
-    /// oneway bit, so that `Connection::send` drops it, whatever a handler returns.
+    /// Makes this the response to `request`, with its opaque and header format. The response to a
+    /// oneway request keeps the oneway bit, so that `Connection::send` drops it, whatever a handler
+    /// returns.
     #[must_use]
     pub fn reply_to(mut self, request: &impl ReplyTarget) -> Self {
         self.opaque = request.opaque();
@@ -239,8 +241,9 @@ impl RemotingCommand {
         }
     }
 
-    /// The header format in which this frame is written. The binary header has 16 bits for the code and for lengths of
-    /// keys. If the values do not fit, JSON is used, which every receiver understands.
+    /// The header format in which this frame is written. The binary header has 16 bits for the code
+    /// and for lengths of keys. If the values do not fit, JSON is used, which every receiver
+    /// understands.
     fn effective_serialize_type(&self) -> SerializeType {
         let fits = i16::try_from(self.code).is_ok()
             && self
@@ -254,13 +257,14 @@ impl RemotingCommand {
         }
     }
 
-    /// Whether the body is too long for a frame. The receiver would close the connection without an error message.
+    /// Whether the body is too long for a frame. The receiver would close the connection without an
+    /// error message.
     pub fn is_too_long(&self) -> bool {
         self.body.len() > MAX_BODY
     }
 
-    /// Appends the frame with its length field. If a response is too long for a frame, an error that says so is written
-    /// instead.
+    /// Appends the frame with its length field. If a response is too long for a frame, an error
+    /// that says so is written instead.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.is_response() && self.is_too_long() {
             let remark = format!(

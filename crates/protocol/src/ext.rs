@@ -7,7 +7,8 @@ use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde::{Serialize, forward_to_deserialize_any};
 
-/// The custom header of a frame. All values are strings; they are sorted, so that equal headers have equal bytes.
+/// The custom header of a frame. All values are strings; they are sorted, so that equal headers
+/// have equal bytes.
 pub type ExtFields = BTreeMap<String, String>;
 
 /// A header lacks a field or has an invalid one. The text is sent to the client as a remark.
@@ -76,13 +77,15 @@ fn parse_lenient_int(text: &[u8]) -> Option<i64> {
     None
 }
 
-/// Like Java's `Boolean.parseBoolean`, which returns true only for "true", but also true for "1". The C++ client marks
-/// its batches with "1"; Apache's broker therefore delivers such a batch as a single message.
+/// Like Java's `Boolean.parseBoolean`, which returns true only for "true", but also true for "1".
+/// The C++ client marks its batches with "1"; Apache's broker therefore delivers such a batch as a
+/// single message.
 pub(crate) fn parse_bool(text: &[u8]) -> bool {
     text.eq_ignore_ascii_case(b"true") || text == b"1"
 }
 
-/// Converts a header struct to ext fields. Fields without a value are left out; numbers and booleans become text.
+/// Converts a header struct to ext fields. Fields without a value are left out; numbers and
+/// booleans become text.
 pub fn to_fields<H: Serialize>(header: &H) -> ExtFields {
     let Ok(serde_json::Value::Object(members)) = serde_json::to_value(header) else {
         debug_assert!(false, "a header must be a struct of simple fields");

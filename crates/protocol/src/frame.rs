@@ -13,14 +13,15 @@ pub const MAX_BODY: usize = MAX_FRAME - 64 * 1024;
 /// Bit of `flag` that marks a response.
 pub const FLAG_RESPONSE: i32 = 1;
 
-/// Bit of `flag` of a request that must not be answered. In a *response* it means that it must not be sent, see
-/// [`super::RemotingCommand::reply_to`].
+/// Bit of `flag` of a request that must not be answered. In a *response* it means that it must not
+/// be sent, see [`super::RemotingCommand::reply_to`].
 pub const FLAG_ONEWAY: i32 = 2;
 
 /// Longest header of a frame; its length field has 24 bits.
 const MAX_HEADER: usize = (1 << 24) - 1;
 
-/// Why a frame or a stored message cannot be read. After a malformed frame the connection is closed.
+/// Why a frame or a stored message cannot be read. After a malformed frame the connection is
+/// closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("frame is cut short")]
@@ -128,7 +129,8 @@ pub(super) fn put_int(out: &mut BytesMut, number: impl itoa::Integer) {
     out.put_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
-/// Writes the header of one frame, field by field and in either format. The caller decides the order.
+/// Writes the header of one frame, field by field and in either format. The caller decides the
+/// order.
 pub(super) struct FrameWriter<'o> {
     out: &'o mut BytesMut,
     start: usize,

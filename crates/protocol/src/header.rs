@@ -1,15 +1,15 @@
 //! Custom headers: one struct for each request or response header. They are read with
 //! [`super::RemotingCommand::header`] and written with [`super::RemotingCommand::with_header`].
 //!
-//! A field that says what the request is about has no default; if it is missing, the error has upstream's text. All
-//! other fields are an `Option` or have the same default as upstream. The server reads headers of sends and pulls with
-//! [`super::send`] and [`super::pull`].
+//! A field that says what the request is about has no default; if it is missing, the error has
+//! upstream's text. All other fields are an `Option` or have the same default as upstream. The
+//! server reads headers of sends and pulls with [`super::send`] and [`super::pull`].
 
 use serde::{Deserialize, Serialize};
 
-/// Our brokers register a large table in several frames, in the order of the topics' names. These two fields of a
-/// registration (103), which upstream does not know, say that the frame has every topic after the first name and up to
-/// the second.
+/// Our brokers register a large table in several frames, in the order of the topics' names. These
+/// two fields of a registration (103), which upstream does not know, say that the frame has every
+/// topic after the first name and up to the second.
 pub const TABLE_AFTER: &str = "tableAfter";
 /// See [`TABLE_AFTER`].
 pub const TABLE_UP_TO: &str = "tableUpTo";
@@ -46,8 +46,8 @@ headers! {
         broker_name: Option<String>,
     }
 
-    /// Header of SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320) and SEND_REPLY_MESSAGE_V2 (325): the same fields with
-    /// single letters as names.
+    /// Header of SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320) and SEND_REPLY_MESSAGE_V2 (325):
+    /// the same fields with single letters as names.
     SendMessageRequestHeaderV2 {
         #[serde(rename = "a")]
         producer_group: String,
@@ -163,7 +163,8 @@ headers! {
         bname: Option<String>,
     }
 
-    /// Header of QUERY_MESSAGE (12). The ext field [`UNIQUE_KEY_QUERY`] restricts the search to unique keys.
+    /// Header of QUERY_MESSAGE (12). The ext field [`UNIQUE_KEY_QUERY`] restricts the search to
+    /// unique keys.
     QueryMessageRequestHeader {
         topic: String,
         key: String,
@@ -414,8 +415,8 @@ headers! {
         group_sys_flag: Option<i32>,
     }
 
-    /// Header of RESET_CONSUMER_CLIENT_OFFSET (220) toward clients and INVOKE_BROKER_TO_RESET_OFFSET (222) toward the
-    /// broker.
+    /// Header of RESET_CONSUMER_CLIENT_OFFSET (220) toward clients and
+    /// INVOKE_BROKER_TO_RESET_OFFSET (222) toward the broker.
     ResetOffsetRequestHeader {
         topic: String,
         group: String,
@@ -426,8 +427,8 @@ headers! {
         queue_id: Option<i32>,
     }
 
-    /// Header of GET_CONSUMER_STATUS_FROM_CLIENT (221) toward clients and INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223)
-    /// toward the broker.
+    /// Header of GET_CONSUMER_STATUS_FROM_CLIENT (221) toward clients and
+    /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) toward the broker.
     GetConsumerStatusRequestHeader {
         topic: String,
         group: String,
@@ -491,15 +492,16 @@ headers! {
         group: String,
     }
 
-    /// Header of GET_BROKER_CONFIG (26). `config_hash` is our own field: the hash of the file with which the broker
-    /// started.
+    /// Header of GET_BROKER_CONFIG (26). `config_hash` is our own field: the hash of the file with
+    /// which the broker started.
     GetBrokerConfigResponseHeader {
         #[serde(default)]
         version: String,
         config_hash: Option<String>,
     }
 
-    /// Header of DELETE_SUBSCRIPTIONGROUP (207); the field is named `removeOffset` in 4.9 and `cleanOffset` in 5.x.
+    /// Header of DELETE_SUBSCRIPTIONGROUP (207); the field is named `removeOffset` in 4.9 and
+    /// `cleanOffset` in 5.x.
     DeleteSubscriptionGroupRequestHeader {
         group_name: String,
         clean_offset: Option<bool>,
@@ -758,8 +760,8 @@ headers! {
         target_id: Option<String>,
     }
 
-    /// Header of DLEDGER_ADD_MEMBER (20103), which is sent to the leader. The new member is a learner until it has
-    /// caught up.
+    /// Header of DLEDGER_ADD_MEMBER (20103), which is sent to the leader. The new member is a
+    /// learner until it has caught up.
     DLedgerAddMemberRequestHeader {
         id: String,
         /// `host:port` for the other members.

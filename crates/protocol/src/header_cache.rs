@@ -1,8 +1,8 @@
-//! Remembers the last headers of a connection. A client repeats most of its header in each request, and comparing costs
-//! a tenth of parsing.
+//! Remembers the last headers of a connection. A client repeats most of its header in each request,
+//! and comparing costs a tenth of parsing.
 //!
-//! If a JSON header has the same length as a remembered one, and differs only inside ext values and in the digits of
-//! the opaque, then all fields are at the same positions.
+//! If a JSON header has the same length as a remembered one, and differs only inside ext values and
+//! in the digits of the opaque, then all fields are at the same positions.
 
 use std::num::NonZeroU32;
 
@@ -10,7 +10,8 @@ use super::header_view::{HeaderIndex, HeaderView, is_quoted};
 use super::send_cache::CachedSendHeader;
 use super::{DecodeError, SerializeType};
 
-/// Number of remembered headers, each with another length, because the length of values changes from time to time.
+/// Number of remembered headers, each with another length, because the length of values changes
+/// from time to time.
 const CACHE_CAPACITY: usize = 4;
 /// Longer headers are not remembered, to save memory for idle connections.
 const MAX_CACHED_HEADER_LEN: usize = 1024;
@@ -43,7 +44,8 @@ struct CachedHeader {
     missed: usize,
     /// `header`, if it is a send.
     send: Option<Box<CachedSendHeader>>,
-    /// Sends in a row that have the structure of `header` but do not repeat it, and how many of them are tolerated.
+    /// Sends in a row that have the structure of `header` but do not repeat it, and how many of
+    /// them are tolerated.
     strays: u32,
     patience: u32,
 }
@@ -99,16 +101,16 @@ impl HeaderCache {
     }
 }
 
-/// A number for the properties of a send. Of those that are remembered at the same time, each has another remainder by
-/// [`CACHE_CAPACITY`].
+/// A number for the properties of a send. Of those that are remembered at the same time, each has
+/// another remainder by [`CACHE_CAPACITY`].
 fn next_layout(learned: &mut u32, slot: usize) -> Option<NonZeroU32> {
     *learned = learned.wrapping_add(1);
     NonZeroU32::new(learned.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
 }
 
 impl CachedHeader {
-    /// Whether a header that has the structure of the known send, but does not repeat it, should take its place. A client whose
-    /// sends always differ is asked less and less often.
+    /// Whether a header that has the structure of the known send, but does not repeat it, should
+    /// take its place. A client whose sends always differ is asked less and less often.
     fn should_relearn(&mut self) -> bool {
         if self.send.is_none() {
             return false;
@@ -140,8 +142,8 @@ impl CachedHeader {
         if header.len() != self.header.len() {
             return None;
         }
-        // There is no branch, so that the compiler can compare many bytes at a time. A new quote or backslash would
-        // change where a text ends, so it counts as a difference.
+        // There is no branch, so that the compiler can compare many bytes at a time. A new quote or
+        // backslash would change where a text ends, so it counts as a difference.
         let bytes = header.iter().zip(&self.header).zip(&self.fixed);
         let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
             let ends_text = if new == b'"' || new == b'\\' { 0xFF } else { 0 };
@@ -200,10 +202,11 @@ impl CachedHeader {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::RemotingCommand;
     use crate::send::SendHeader;
-    use bytes::Bytes;
 
     const JSON: SerializeType = SerializeType::Json;
 
@@ -223,7 +226,8 @@ mod tests {
         read.map(|view| command(&view))
     }
 
-    /// Parses two headers on one connection. Returns the result for the second, and whether it was remembered.
+    /// Parses two headers on one connection. Returns the result for the second, and whether it was
+    /// remembered.
     fn read_after(first: &str, second: &str) -> (Result<RemotingCommand, DecodeError>, bool) {
         let mut memory = HeaderCache::default();
         let mut strict = Vec::new();
@@ -289,7 +293,8 @@ mod tests {
         format!("{header:?} {:?}", String::from_utf8(properties).unwrap())
     }
 
-    /// Parses a header on a connection that has learned others. Returns what is read of it, and the number of its properties.
+    /// Parses a header on a connection that has learned others. Returns what is read of it, and the
+    /// number of its properties.
     fn repeat(first: &[String], second: &str) -> (String, Option<NonZeroU32>) {
         let mut memory = HeaderCache::default();
         let mut strict = Vec::new();

@@ -1,7 +1,9 @@
-//! Reads a header without building a map: [`HeaderView`] borrows the frame and iterates over the ext fields in place.
+//! Reads a header without building a map: [`HeaderView`] borrows the frame and iterates over the
+//! ext fields in place.
 //!
-//! It allocates memory only if a JSON string has escapes. It accepts the same headers as upstream's decoder: unknown
-//! keys, numbers and booleans as ext values, any order, white space, `null`, and invalid UTF-8 (which is replaced).
+//! It allocates memory only if a JSON string has escapes. It accepts the same headers as upstream's
+//! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
+//! invalid UTF-8 (which is replaced).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -24,8 +26,8 @@ const MAX_INDEXED_FIELDS: usize = 16;
 /// Longest header for an [`HeaderIndex`].
 const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
-/// Position of a text in the header, and whether it has escapes. Valid only for headers of at most [`MAX_INDEXED_HEADER_LEN`]
-/// bytes.
+/// Position of a text in the header, and whether it has escapes. Valid only for headers of at most
+/// [`MAX_INDEXED_HEADER_LEN`] bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TextSpan {
     start: u16,
@@ -66,7 +68,8 @@ impl TextSpan {
     }
 }
 
-/// Whether quotes stand around a value, so that it ends there and not where its digits or letters end.
+/// Whether quotes stand around a value, so that it ends there and not where its digits or letters
+/// end.
 pub(super) fn is_quoted(header: &[u8], value: TextSpan) -> bool {
     let value = value.range();
     header[..value.start].ends_with(b"\"") && header[value.end..].starts_with(b"\"")
@@ -101,8 +104,8 @@ enum ExtFieldsSource<'a> {
     Binary(&'a [u8]),
 }
 
-/// The borrowed header of a frame. [`HeaderView::parse`] has checked the ext fields, so iterating over them cannot
-/// fail.
+/// The borrowed header of a frame. [`HeaderView::parse`] has checked the ext fields, so iterating
+/// over them cannot fail.
 #[derive(Clone, Copy, Debug)]
 pub struct HeaderView<'a> {
     pub code: i32,
@@ -124,8 +127,8 @@ impl<'a> HeaderView<'a> {
         }
     }
 
-    /// Parses any header that upstream accepts. A header in fastjson's dialect is first converted to plain JSON in
-    /// `strict`.
+    /// Parses any header that upstream accepts. A header in fastjson's dialect is first converted
+    /// to plain JSON in `strict`.
     pub fn parse_dialect(
         serialize_type: SerializeType,
         header: &'a [u8],
@@ -152,7 +155,8 @@ impl<'a> HeaderView<'a> {
         self.remark.map(|text| text.to_cow())
     }
 
-    /// The ext fields in the order in which they were sent. Fields with the value null are left out.
+    /// The ext fields in the order in which they were sent. Fields with the value null are left
+    /// out.
     pub fn ext(&self) -> ExtFieldsIter<'_, 'a> {
         ExtFieldsIter {
             area: &self.ext,
@@ -176,8 +180,8 @@ impl<'a> HeaderView<'a> {
         )
     }
 
-    /// This view with the ext fields of `header`, whose positions are in `index`; without them if the index cannot be
-    /// used.
+    /// This view with the ext fields of `header`, whose positions are in `index`; without them if
+    /// the index cannot be used.
     pub(super) fn indexed(self, header: &'a [u8], index: &'a HeaderIndex) -> Self {
         match index.fields() {
             Some(fields) => HeaderView {
@@ -296,7 +300,8 @@ impl<'a> HeaderView<'a> {
     }
 }
 
-/// A JSON header that the fast parser does not accept, because no current client writes it like this.
+/// A JSON header that the fast parser does not accept, because no current client writes it like
+/// this.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct FallbackJsonHeader {
@@ -470,8 +475,9 @@ impl<'a> JsonScanner<'a> {
         }
     }
 
-    /// Reads one ext member in the form that every client writes: `"key":"value"` without spaces, and without escapes
-    /// in the key. Returns `None` for any other form, without moving the cursor.
+    /// Reads one ext member in the form that every client writes: `"key":"value"` without spaces,
+    /// and without escapes in the key. Returns `None` for any other form, without moving the
+    /// cursor.
     #[inline]
     fn compact_member(&mut self) -> Option<[TextSpan; 2]> {
         let input = self.input;
@@ -523,8 +529,8 @@ impl<'a> JsonScanner<'a> {
         }
     }
 
-    /// Skips an object or an array by counting brackets outside of strings. There is no recursion, so the depth is not
-    /// limited.
+    /// Skips an object or an array by counting brackets outside of strings. There is no recursion,
+    /// so the depth is not limited.
     fn skip_nested(&mut self) -> Result<&'a [u8], DecodeError> {
         let start = self.at;
         let mut depth = 0usize;

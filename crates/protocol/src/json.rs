@@ -1,9 +1,10 @@
-//! JSON in fastjson's dialect: integers and objects as keys without quotes, `{"$ref":…}`, and nulls.
+//! JSON in fastjson's dialect: integers and objects as keys without quotes, `{"$ref":…}`, and
+//! nulls.
 //!
-//! Reading converts the dialect to a [`Value`]. An integer key becomes text, and an object as a key becomes its compact
-//! JSON text. Members with `null` are dropped, because missing and null mean the same. References are replaced by their
-//! targets. Comments and additional commas are skipped. The depth is limited. Then the module `typed` converts the
-//! values to the types of the fields.
+//! Reading converts the dialect to a [`Value`]. An integer key becomes text, and an object as a key
+//! becomes its compact JSON text. Members with `null` are dropped, because missing and null mean
+//! the same. References are replaced by their targets. Comments and additional commas are skipped.
+//! The depth is limited. Then the module `typed` converts the values to the types of the fields.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,8 @@ pub enum JsonError {
 /// How message queues are written as keys of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueKeyStyle {
-    /// `{{"brokerName":…}:v}`: the form that Java writes. Java and Go can read it, strict parsers cannot.
+    /// `{{"brokerName":…}:v}`: the form that Java writes. Java and Go can read it, strict parsers
+    /// cannot.
     Raw,
     /// `{"{\"brokerName\":…}":v}`: valid JSON, which Java can read, too.
     Escaped,
@@ -53,8 +55,8 @@ impl QueueKeyStyle {
 
 /// Parses a body in the dialect. `typed.rs` lists the accepted conversions.
 pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
-    // Large tables come from brokers and are plain JSON. Parsed as such they need no tree of values, which would have
-    // 200 MB for 100,000 rows.
+    // Large tables come from brokers and are plain JSON. Parsed as such they need no tree of
+    // values, which would have 200 MB for 100,000 rows.
     if text.len() >= LARGE
         && memchr::memmem::find(text, b"\"$ref\"").is_none()
         && let Ok(body) = serde_json::from_slice(text)
@@ -143,12 +145,12 @@ fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     debug_assert!(written.is_ok());
 }
 
-/// Limit of the bytes that references may add to a document. Without it, many references to a large part could use
-/// enormous memory.
+/// Limit of the bytes that references may add to a document. Without it, many references to a large
+/// part could use enormous memory.
 const MAX_REFERENCED: usize = 16 * 1024 * 1024;
 
-/// Replaces references by their targets. A reference without a target, or beyond the limit, is kept and handled like
-/// any other unexpected value.
+/// Replaces references by their targets. A reference without a target, or beyond the limit, is kept
+/// and handled like any other unexpected value.
 fn resolve(root: &Value, value: &mut Value, budget: &mut usize) {
     match value {
         Value::Object(members) => {
@@ -314,8 +316,8 @@ impl FastjsonParser<'_> {
         Ok(Value::Object(members))
     }
 
-    /// Reads an object that is a key, as text. It must not contain further objects as keys, because each level would
-    /// double the number of backslashes.
+    /// Reads an object that is a key, as text. It must not contain further objects as keys, because
+    /// each level would double the number of backslashes.
     fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
         if std::mem::replace(&mut self.in_key, true) {
             return Err(self.error("a plain key"));
@@ -359,7 +361,8 @@ impl FastjsonParser<'_> {
             b"null" | b"undefined" => Some(Value::Null),
             b"true" => Some(Value::Bool(true)),
             b"false" => Some(Value::Bool(false)),
-            // fastjson writes these for doubles that are not numbers. They are read as zero, as in Java tools.
+            // fastjson writes these for doubles that are not numbers. They are read as zero, as in
+            // Java tools.
             b"NaN" | b"Infinity" | b"-Infinity" => number(Number::from_f64(0.0)),
             digits => std::str::from_utf8(digits).ok().and_then(|digits| {
                 digits

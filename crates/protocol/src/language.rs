@@ -1,4 +1,5 @@
-//! The programming language of the other program: a name in JSON headers, and a byte in binary ones.
+//! The programming language of the other program: a name in JSON headers, and a byte in binary
+//! ones.
 
 use std::fmt;
 

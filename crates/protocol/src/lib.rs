@@ -3,6 +3,7 @@
 pub mod body;
 pub mod command;
 pub mod compression;
+pub mod constants;
 pub mod ext;
 pub mod frame;
 pub mod header;
@@ -26,8 +27,8 @@ pub use header_view::{ExtFieldsIter, HeaderView};
 pub use language::LanguageCode;
 pub use text::RawText;
 
-/// The number of the version V4_9_8, which is sent in every frame. Clients use it to find out which features a broker
-/// supports, so it describes the supported features and not our own release.
+/// The number of the version V4_9_8, which is sent in every frame. Clients use it to find out which
+/// features a broker supports, so it describes the supported features and not our own release.
 pub const VERSION: i32 = 409;
 
 /// The number of a release such as `5.3.3`; `None` for those without a number of their own.
@@ -41,7 +42,8 @@ pub fn version_number(release: &str) -> Option<i32> {
         .then(|| (release - 400) * 2 + V4_0_0)
 }
 
-/// Upstream's `MQVersion.getVersionDesc`. Since 4.0 every release has two numbers: for the snapshot and for the release.
+/// Upstream's `MQVersion.getVersionDesc`. Since 4.0 every release has two numbers: for the snapshot
+/// and for the release.
 pub fn version_name(version: i32) -> String {
     const V4_0_0_SNAPSHOT: i32 = 212;
     const LAST: i32 = 611;

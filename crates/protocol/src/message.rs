@@ -1,5 +1,5 @@
-//! Messages as bytes: the record that is stored in the CommitLog and also sent in answers to pulls, the properties,
-//! message ids, hashes, and the body of a batch.
+//! Messages as bytes: the record that is stored in the CommitLog and also sent in answers to pulls,
+//! the properties, message ids, hashes, and the body of a batch.
 //!
 //! The functions borrow the bytes and check every length.
 
@@ -33,7 +33,8 @@ pub mod sys_flag {
     pub const STORE_HOST_V6: i32 = 0x20;
     pub const NEED_UNWRAP: i32 = 0x40;
     pub const INNER_BATCH: i32 = 0x80;
-    /// Compression type: 1 LZ4, 2 ZSTD, 3 ZLIB. A compressed body with 0 is ZLIB from an old client.
+    /// Compression type: 1 LZ4, 2 ZSTD, 3 ZLIB. A compressed body with 0 is ZLIB from an old
+    /// client.
     pub const COMPRESSION_MASK: i32 = 0x700;
 }
 
@@ -149,13 +150,15 @@ impl<'a> FieldReader<'a> {
         } else {
             IpAddr::V4(Ipv4Addr::from(self.array::<4>()?))
         };
-        // The port has four bytes, but real ports fit into two. Others are truncated like a cast in Java.
+        // The port has four bytes, but real ports fit into two. Others are truncated like a cast in
+        // Java.
         Ok(SocketAddr::new(ip, self.i32()? as u16))
     }
 }
 
 impl<'a> RecordView<'a> {
-    /// Parses the record at the beginning of `bytes`. The CRC is not checked, see [`RecordView::crc_ok`].
+    /// Parses the record at the beginning of `bytes`. The CRC is not checked, see
+    /// [`RecordView::crc_ok`].
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let size =
             usize::try_from(FieldReader(bytes).i32()?).map_err(|_| DecodeError::Truncated)?;
@@ -248,7 +251,8 @@ pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<RecordView<'_>, Deco
     })
 }
 
-/// The content of a record to encode. The length of hosts in `sys_flag`, the sizes and the CRC are computed.
+/// The content of a record to encode. The length of hosts in `sys_flag`, the sizes and the CRC are
+/// computed.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageRecord<'a> {
     pub queue_id: i32,
@@ -385,8 +389,8 @@ pub const NAME_VALUE_SEPARATOR: u8 = 1;
 /// Ends a property. The last property may lack it.
 pub const PROPERTY_SEPARATOR: u8 = 2;
 
-/// The position of the next separator of either kind from `at` on, or the end. Properties are short, so this loop is
-/// faster than a call of a search function.
+/// The position of the next separator of either kind from `at` on, or the end. Properties are
+/// short, so this loop is faster than a call of a search function.
 #[inline]
 pub fn next_separator(text: &[u8], mut at: usize) -> usize {
     const LOW: u64 = u64::from_ne_bytes([0x01; 8]);
@@ -412,8 +416,8 @@ pub fn next_separator(text: &[u8], mut at: usize) -> usize {
         .map_or(text.len(), |found| at + found)
 }
 
-/// The properties of a text in their order. Like upstream, it leaves out entries without a separator or with an empty
-/// value.
+/// The properties of a text in their order. Like upstream, it leaves out entries without a
+/// separator or with an empty value.
 pub fn properties(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     text.split(|&byte| byte == PROPERTY_SEPARATOR)
         .filter_map(|entry| {
@@ -461,8 +465,8 @@ impl PropertyFinder {
     }
 }
 
-/// Appends a property. If the entry before has no separator at its end, it gets one. A property with an empty value is
-/// not written, because readers would ignore it.
+/// Appends a property. If the entry before has no separator at its end, it gets one. A property
+/// with an empty value is not written, because readers would ignore it.
 pub fn push_property(text: &mut Vec<u8>, name: &str, value: &[u8]) {
     if value.is_empty() {
         return;
@@ -585,8 +589,9 @@ pub struct BatchMessage<'a> {
     pub properties: &'a [u8],
 }
 
-/// The messages in the body of a batch (request 320). Ends after the first malformed one. Like upstream, it ignores the
-/// total size of an entry, which some clients write wrongly, and uses the sizes inside.
+/// The messages in the body of a batch (request 320). Ends after the first malformed one. Like
+/// upstream, it ignores the total size of an entry, which some clients write wrongly, and uses the
+/// sizes inside.
 pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'_>, DecodeError>> {
     let mut fields = FieldReader(body);
     std::iter::from_fn(move || {

@@ -90,7 +90,8 @@ pub struct PullResponse<'a> {
     pub group_sys_flag: i32,
 }
 
-/// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes of records.
+/// Appends a response to a pull, without its body. The caller then appends exactly `body_len` bytes
+/// of records.
 pub fn encode_pull_response(out: &mut BytesMut, response: &PullResponse<'_>, body_len: usize) {
     let mut frame = FrameWriter::begin(
         out,

@@ -152,7 +152,8 @@ codes! {
     AUTH_DELETE_ACL = 3008,
     AUTH_GET_ACL = 3009,
     AUTH_LIST_ACL = 3010,
-    // Our own codes. Those from 20101 on are about dledger groups, and 20201 is for the removal of brokers.
+    // Our own codes. Those from 20101 on are about dledger groups, and 20201 is for the removal of
+    // brokers.
     DLEDGER_STATUS = 20101,
     DLEDGER_TRANSFER_LEADERSHIP = 20102,
     DLEDGER_ADD_MEMBER = 20103,

@@ -1,5 +1,5 @@
-//! Response codes with upstream's names and numbers. 209 to 211 have the names of 5.x; in 4.9 they mean failed ACL
-//! commands.
+//! Response codes with upstream's names and numbers. 209 to 211 have the names of 5.x; in 4.9 they
+//! mean failed ACL commands.
 
 macro_rules! codes {
     ($($name:ident = $code:literal,)*) => {

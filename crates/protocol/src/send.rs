@@ -13,7 +13,8 @@ use super::send_cache::RepeatedSendHeader;
 use super::text::{RawText, int_field};
 use super::{HeaderView, LanguageCode, VERSION, request_code};
 
-/// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full names.
+/// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full
+/// names.
 #[derive(Clone, Debug)]
 pub struct SendHeader<'a> {
     pub producer_group: RawText<'a>,
@@ -125,8 +126,9 @@ impl<'a> SendHeader<'a> {
         Ok(header)
     }
 
-    /// Appends the properties as UTF-8 text. All messages of a connection for which this returns the same number have the same
-    /// properties at the same places, with equal values but for those of UNIQ_KEY, KEYS and TAGS.
+    /// Appends the properties as UTF-8 text. All messages of a connection for which this returns
+    /// the same number have the same properties at the same places, with equal values but for those
+    /// of UNIQ_KEY, KEYS and TAGS.
     pub fn append_properties(&self, out: &mut Vec<u8>) -> Option<NonZeroU32> {
         match self.repetition {
             Some(repetition) => Some(repetition.append_properties(out)),
@@ -155,7 +157,8 @@ pub struct SendResponse<'a> {
     pub trace_on: bool,
 }
 
-/// Appends a response to a send. Region and trace switch are always included, because Java clients fail without them.
+/// Appends a response to a send. Region and trace switch are always included, because Java clients
+/// fail without them.
 pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     let mut frame = FrameWriter::begin(
         out,
@@ -183,8 +186,8 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     frame.end(0);
 }
 
-/// A prepared response for the most frequent case: JSON, one message, success. The parts that are equal in all responses of
-/// a broker are encoded only once.
+/// A prepared response for the most frequent case: JSON, one message, success. The parts that are
+/// equal in all responses of a broker are encoded only once.
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
     /// Begins with room for the length fields.
@@ -192,7 +195,8 @@ pub struct SendResponseTemplate {
     before_offset: Vec<u8>,
 }
 
-/// The end of a response, put together here because each piece that is appended to a buffer costs a check and a call.
+/// The end of a response, put together here because each piece that is appended to a buffer costs a
+/// check and a call.
 struct ResponseTailBuffer {
     bytes: [u8; Self::LONGEST],
     len: usize,
@@ -210,8 +214,8 @@ impl ResponseTailBuffer {
 }
 
 impl SendResponseTemplate {
-    /// `host` is the beginning of every message id of the broker: its address and port in upper-case hexadecimal
-    /// digits.
+    /// `host` is the beginning of every message id of the broker: its address and port in
+    /// upper-case hexadecimal digits.
     pub fn new(host: &str, region: &str, trace_on: bool) -> Self {
         let mut middle = BytesMut::new();
         middle.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");

@@ -1,5 +1,6 @@
-//! The next send of a producer differs from its last one in few values: request number, queue, time, and the unique key. The
-//! rest is not parsed again, and the escapes in the properties are not resolved again.
+//! The next send of a producer differs from its last one in few values: request number, queue,
+//! time, and the unique key. The rest is not parsed again, and the escapes in the properties are
+//! not resolved again.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -11,7 +12,8 @@ use super::request_code;
 use super::send::{SendHeader, short_field_name, uses_short_field_names};
 use super::text::RawText;
 
-/// Properties whose values differ from message to message. The broker needs only the places of these values.
+/// Properties whose values differ from message to message. The broker needs only the places of
+/// these values.
 const CHANGING_PROPERTIES: [&str; 3] = ["UNIQ_KEY", "KEYS", "TAGS"];
 /// A send that was parsed, and what a repetition of it may change.
 #[derive(Debug)]
@@ -29,7 +31,8 @@ pub(super) struct CachedSendHeader {
     same: SendHeader<'static>,
     /// The properties with their escapes resolved.
     properties: Vec<u8>,
-    /// Values within the properties that may change: where they are in the header, and where in `properties`.
+    /// Values within the properties that may change: where they are in the header, and where in
+    /// `properties`.
     values: Vec<(TextSpan, usize)>,
     layout: NonZeroU32,
 }
@@ -215,7 +218,8 @@ fn digits(header: &[u8], place: TextSpan) -> Option<i64> {
         .filter(|_| text.iter().all(u8::is_ascii_digit))
 }
 
-/// The whole values of [`CHANGING_PROPERTIES`] that hold no escapes: where they are in the header, and where in the text.
+/// The whole values of [`CHANGING_PROPERTIES`] that hold no escapes: where they are in the header,
+/// and where in the text.
 fn changing_values(header: &[u8], raw: TextSpan, text: &[u8]) -> Vec<(TextSpan, usize)> {
     let place = raw.range();
     let mut values = Vec::new();

@@ -412,8 +412,8 @@ fn a_code_that_the_binary_header_cannot_hold_goes_out_as_json() {
     );
 }
 
-/// Prints the time for parsing the header of a send. Run by hand: `cargo test --release -p remoting header_cost --
-/// --ignored --nocapture`.
+/// Prints the time for parsing the header of a send. Run by hand: `cargo test --release -p remoting
+/// header_cost -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, not a check"]
 fn header_cost() {

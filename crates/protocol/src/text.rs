@@ -1,4 +1,5 @@
-//! Text in a JSON header. It is read in place, and its escapes are decoded only if the text is needed.
+//! Text in a JSON header. It is read in place, and its escapes are decoded only if the text is
+//! needed.
 
 use std::borrow::Cow;
 
@@ -50,7 +51,8 @@ impl<'a> RawText<'a> {
     /// The decoded text. It is borrowed if it has no escapes and is valid UTF-8.
     pub fn to_cow(&self) -> Cow<'a, str> {
         if !self.escaped {
-            // The strict check is much faster than the function that replaces invalid characters, so it is tried first.
+            // The strict check is much faster than the function that replaces invalid characters,
+            // so it is tried first.
             return match std::str::from_utf8(self.bytes) {
                 Ok(text) => Cow::Borrowed(text),
                 Err(_) => String::from_utf8_lossy(self.bytes),
@@ -80,7 +82,8 @@ impl<'a> RawText<'a> {
     }
 }
 
-/// Decodes JSON escapes. An unknown escape stands for the escaped byte itself, and half of a surrogate pair for U+FFFD.
+/// Decodes JSON escapes. An unknown escape stands for the escaped byte itself, and half of a
+/// surrogate pair for U+FFFD.
 fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
     while let Some(at) = find_quote_or_backslash(bytes, 0) {
         out.extend_from_slice(&bytes[..at]);
@@ -125,7 +128,8 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
                     }
                 }
             }
-            // fastjson 1.1, which clients of 3.x use, writes the separators of properties like this.
+            // fastjson 1.1, which clients of 3.x use, writes the separators of properties like
+            // this.
             b'0'..=b'7' => out.push(kind - b'0'),
             b'v' => out.push(0x0B),
             other => out.push(other),
@@ -134,8 +138,8 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// The value of four hexadecimal digits. If they are invalid, it returns half of a surrogate pair, which is decoded as
-/// U+FFFD.
+/// The value of four hexadecimal digits. If they are invalid, it returns half of a surrogate pair,
+/// which is decoded as U+FFFD.
 fn hex4(bytes: &[u8]) -> u32 {
     let mut value = 0;
     for index in 0..4 {

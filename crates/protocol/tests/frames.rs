@@ -1,5 +1,6 @@
-//! Frames that were recorded between unmodified Apache programs. Each must be decoded correctly and encoded again with
-//! the same meaning, and all of our parsers and structs must read it in the same way.
+//! Frames that were recorded between unmodified Apache programs. Each must be decoded correctly and
+//! encoded again with the same meaning, and all of our parsers and structs must read it in the same
+//! way.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
@@ -7,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use flate2::read::GzDecoder;
-use protocol::RemotingCommand;
 use protocol::body::*;
 use protocol::frame::split_frame;
 use protocol::header::*;
@@ -17,7 +17,7 @@ use protocol::message::{
 };
 use protocol::pull::PullHeader;
 use protocol::send::SendHeader;
-use protocol::{HeaderView, LanguageCode, SerializeType, request_code as code};
+use protocol::{HeaderView, LanguageCode, RemotingCommand, SerializeType, request_code as code};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -322,7 +322,8 @@ fn the_header_structs_know_the_recorded_fields() {
                 $(code::$code => {
                     checked.insert($frame.code);
                     if $frame.is_request { check_header::<$request>($frame); }
-                    // Errors have no header, and neither has the response to a pull with an outdated subscription.
+                    // Errors have no header, and neither has the response to a pull with an
+                    // outdated subscription.
                     $(else if !$frame.recorded_ext().is_empty() { check_header::<$response>($frame); })?
                 })*
                 _ => {}
@@ -402,8 +403,8 @@ fn the_header_structs_know_the_recorded_fields() {
     assert_eq!(checked.len(), 66, "{checked:?}");
 }
 
-/// Whether `read` means the same as `original`. Lists that represent sets may have another order, and additional
-/// members must have the default value.
+/// Whether `read` means the same as `original`. Lists that represent sets may have another order,
+/// and additional members must have the default value.
 fn same(original: &Value, read: &Value) -> bool {
     match (original, read) {
         (Value::Object(original), Value::Object(read)) => {
@@ -436,7 +437,8 @@ fn is_neutral(value: &Value) -> bool {
     }
 }
 
-/// Whether this is the value that upstream's constructors give to a field that an older sender does not know.
+/// Whether this is the value that upstream's constructors give to a field that an older sender does
+/// not know.
 fn is_default(key: &str, value: &Value) -> bool {
     match key {
         "consumeTimeoutMinute" => value == 15,

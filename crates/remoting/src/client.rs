@@ -1,8 +1,8 @@
-//! The client side. There is one connection for each address, which is opened when it is needed, and opened again after
-//! it has closed.
+//! The client side. There is one connection for each address, which is opened when it is needed,
+//! and opened again after it has closed.
 //!
-//! An address is a name and a port. The name is resolved for each connection, so a server that has moved is found by
-//! the next call. A handler gets the requests that the server sends.
+//! An address is a name and a port. The name is resolved for each connection, so a server that has
+//! moved is found by the next call. A handler gets the requests that the server sends.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::{Mutex, RwLock};
+use protocol::{RemotingCommand, SerializeType};
 use tokio::net::TcpStream;
 use tokio_util::task::TaskTracker;
 
@@ -20,17 +21,17 @@ use crate::resolver::HostResolver;
 use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
 use crate::tls::{MaybeTlsStream, TlsContext};
-use protocol::{RemotingCommand, SerializeType};
 
-/// Longest frame that the client reads. Apache's brokers send whole tables of any length, which Apache's own clients
-/// refuse.
+/// Longest frame that the client reads. Apache's brokers send whole tables of any length, which
+/// Apache's own clients refuse.
 const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Limits of each connection for frames, idle time and output.
     pub limits: ServerConfig,
-    /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as upstream.
+    /// Limit for opening a connection, including the look-up of the name. Default: 3 s, as
+    /// upstream.
     pub connect_timeout: Duration,
     /// Format of request headers. Default: JSON.
     pub serialize_type: SerializeType,
@@ -60,12 +61,14 @@ impl Default for ClientConfig {
     }
 }
 
-/// Handles a request from the server. The returned response is sent, unless the request is oneway. It runs on the
-/// connection's task and must not block; a slow response can be sent later with [`Connection::send`].
+/// Handles a request from the server. The returned response is sent, unless the request is oneway.
+/// It runs on the connection's task and must not block; a slow response can be sent later with
+/// [`Connection::send`].
 pub type ServerRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
-/// A client. It is cheap to clone, and clones share their connections. Dropping the last clone closes them.
+/// A client. It is cheap to clone, and clones share their connections. Dropping the last clone
+/// closes them.
 #[derive(Clone)]
 pub struct RemotingClient {
     inner: Arc<RemotingClientInner>,
@@ -136,7 +139,8 @@ impl RemotingClient {
         }
     }
 
-    /// A client with the same settings and connections of its own, whose requests another user signs.
+    /// A client with the same settings and connections of its own, whose requests another user
+    /// signs.
     #[must_use]
     pub fn signed_as(&self, credentials: Option<Arc<Credentials>>) -> Self {
         Self::new(ClientConfig {
@@ -171,8 +175,8 @@ impl RemotingClient {
         credentials.is_some_and(|credentials| credentials.access_key == user)
     }
 
-    /// Sends a request to `address` (`host:port`) and waits for the response. The limit includes the time for opening a
-    /// connection.
+    /// Sends a request to `address` (`host:port`) and waits for the response. The limit includes
+    /// the time for opening a connection.
     pub async fn invoke(
         &self,
         address: &str,

@@ -1,12 +1,16 @@
 //! A connection: the task that owns the socket, and the handle that other threads use.
 //!
-//! The task reads into a buffer that it reuses, passes every complete frame of a read to the service, and writes all
-//! answers with one call. If another thread sends a frame while the task sleeps and has no unsent output, that thread
-//! writes it directly to the socket. Otherwise, and if the socket does not accept all of it, the frame goes into the
-//! outbox, and the task is woken if it sleeps.
+//! The task reads into a buffer that it reuses, passes every complete frame of a read to the
+//! service, and writes all answers with one call. If another thread sends a frame while the task
+//! sleeps and has no unsent output, that thread writes it directly to the socket. Otherwise, and if
+//! the socket does not accept all of it, the frame goes into the outbox, and the task is woken if
+//! it sleeps.
 //!
-//! Memory is limited. A buffer for a long frame grows only as its bytes arrive. For unsent output there are two limits:
-//! at the first the task stops reading, at the second the connection is closed.
+//! Memory is limited. A buffer for a long frame grows only as its bytes arrive. For unsent output
+//! there are two limits: at the first the task stops reading, at the second the connection is
+//! closed.
+
+mod service;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,6 +24,9 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
+use protocol::command::{ReplyKey, ReplyTarget};
+use protocol::frame::{MAX_BODY, split_frame};
+use protocol::{DecodeError, HeaderCache, HeaderView, RemotingCommand, SerializeType};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -28,24 +35,23 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
 
+pub use self::service::{RemotingService, ServerConfig};
 use crate::log_throttle::LogThrottle;
-use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
 use crate::tls::{self, MaybeTlsStream};
-use protocol::command::{ReplyKey, ReplyTarget};
-use protocol::frame::{MAX_BODY, split_frame};
-use protocol::{DecodeError, HeaderCache, HeaderView, RemotingCommand, SerializeType};
 
 /// Initial size of a read buffer. It is enough for a pull or a heartbeat.
 const READ_BUFFER: usize = 8 * 1024;
 
-/// A buffer that was filled by one read grows up to this size, so that a busy sender needs fewer reads.
+/// A buffer that was filled by one read grows up to this size, so that a busy sender needs fewer
+/// reads.
 const READ_BUFFER_BUSY: usize = 128 * 1024;
 
 /// Larger buffers are freed when they are empty.
 const MAX_RETAINED_BUFFER: usize = 256 * 1024;
 
-/// Longest plausible frame. If another protocol's text is read as a length, the value is usually higher.
+/// Longest plausible frame. If another protocol's text is read as a length, the value is usually
+/// higher.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
 /// Why a call of [`Connection::invoke`] has no response.
@@ -80,8 +86,8 @@ struct Outbox {
 }
 
 impl Outbox {
-    /// Writes as much as the socket accepts at once, and returns the number of bytes. This is allowed only while the
-    /// task sleeps and has no unsent output, so that frames are never mixed.
+    /// Writes as much as the socket accepts at once, and returns the number of bytes. This is
+    /// allowed only while the task sleeps and has no unsent output, so that frames are never mixed.
     fn send_now(&mut self, frames: &[u8]) -> usize {
         if self.waker.is_none() || self.unsent > 0 || !self.frames.is_empty() {
             return 0;
@@ -102,7 +108,8 @@ impl Outbox {
 pub(crate) struct SharedConnectionState {
     /// Bytes in their buffers for incomplete long frames.
     incomplete: AtomicUsize,
-    /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the token.
+    /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the
+    /// token.
     stopping: AtomicBool,
     stop: CancellationToken,
     /// Limits log lines about too long frames.
@@ -172,8 +179,8 @@ impl AsyncWrite for SplitSocket {
     }
 }
 
-/// The handle of a connection. Frames are sent in the order in which they are passed to it. After the connection has
-/// closed they are dropped.
+/// The handle of a connection. Frames are sent in the order in which they are passed to it. After
+/// the connection has closed they are dropped.
 pub struct Connection {
     id: u64,
     peer: SocketAddr,
@@ -259,7 +266,8 @@ impl Connection {
         self.certified.store(certified, Ordering::Relaxed);
     }
 
-    /// Whether the other side has shown a certificate, see [`crate::tls::MaybeTlsStream::is_certified`].
+    /// Whether the other side has shown a certificate, see
+    /// [`crate::tls::MaybeTlsStream::is_certified`].
     pub fn is_certified(&self) -> bool {
         self.certified.load(Ordering::Relaxed)
     }
@@ -291,7 +299,8 @@ impl Connection {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Bytes of this connection's requests whose responses are still waiting, as counted by the service.
+    /// Bytes of this connection's requests whose responses are still waiting, as counted by the
+    /// service.
     pub fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Relaxed)
     }
@@ -321,7 +330,8 @@ impl Connection {
         }
     }
 
-    /// Sends or queues a frame. Returns false if the connection is closed. Responses to oneway requests are dropped.
+    /// Sends or queues a frame. Returns false if the connection is closed. Responses to oneway
+    /// requests are dropped.
     pub fn send(&self, command: &RemotingCommand) -> bool {
         if command.is_oneway_response() {
             return self.is_open();
@@ -384,8 +394,9 @@ impl Connection {
         expected.response(timeout).await
     }
 
-    /// Prepares a request whose response the caller will wait for. It must be sent afterwards, and only if the connection is
-    /// open: if it closes right before the entry is added, nobody else would remove it.
+    /// Prepares a request whose response the caller will wait for. It must be sent afterwards, and
+    /// only if the connection is open: if it closes right before the entry is added, nobody else
+    /// would remove it.
     pub(crate) fn register_pending(
         &self,
         command: &mut RemotingCommand,
@@ -435,7 +446,8 @@ impl Connection {
     }
 }
 
-/// A response that is waited for. Its entry is removed when the wait ends for any reason, so that timeouts do not fill the table.
+/// A response that is waited for. Its entry is removed when the wait ends for any reason, so that
+/// timeouts do not fill the table.
 pub(crate) struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
@@ -539,8 +551,9 @@ pub(crate) async fn run_over<S: RemotingService>(
     }
 }
 
-/// Runs a connection until it ends. The peer, the service, an error, the idle limit or [`SharedConnectionState::stop`] can end it.
-/// After a stop, queued output is still written for at most `config.linger`.
+/// Runs a connection until it ends. The peer, the service, an error, the idle limit or
+/// [`SharedConnectionState::stop`] can end it. After a stop, queued output is still written for at
+/// most `config.linger`.
 pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     connection: &Arc<Connection>,
     io: IO,
@@ -653,7 +666,8 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     stalled: bool,
     /// Set during a shutdown: the time until which output is still written.
     draining: Option<Instant>,
-    /// The waker that the timer and the stop signal will wake. They are asked again only if it changes.
+    /// The waker that the timer and the stop signal will wake. They are asked again only if it
+    /// changes.
     armed: Option<Waker>,
 }
 
@@ -782,8 +796,8 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
                 Poll::Pending => {}
             }
         }
-        // If the peer does not read its responses, the task stops reading from it. Further requests then wait in the
-        // peer's own socket.
+        // If the peer does not read its responses, the task stops reading from it. Further requests
+        // then wait in the peer's own socket.
         if self.output.len() <= self.config.outbox_limit && !self.stalled && self.draining.is_none()
         {
             match self.poll_read(cx) {
@@ -821,7 +835,8 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
         if self.input.capacity() - self.input.len() < self.read_size / 2 {
-            // The buffer grows with the bytes that have arrived, and not by the length that the peer announced.
+            // The buffer grows with the bytes that have arrived, and not by the length that the
+            // peer announced.
             self.input.reserve(self.read_size.max(self.input.len()));
         }
         poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)
@@ -845,7 +860,8 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         self.account_buffer_memory()
     }
 
-    /// Updates the shared count of buffer memory, if this buffer is larger than every connection may have.
+    /// Updates the shared count of buffer memory, if this buffer is larger than every connection
+    /// may have.
     fn account_buffer_memory(&mut self) -> Result<(), CloseReason> {
         let needed = match self.input.capacity() {
             capacity if capacity > 2 * READ_BUFFER_BUSY => capacity,
@@ -869,8 +885,8 @@ impl<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<'_, 
         Ok(())
     }
 
-    /// Handles the complete frames in the buffer, and then the end of the batch. If there is too much unsent output,
-    /// the other frames wait until it is written.
+    /// Handles the complete frames in the buffer, and then the end of the batch. If there is too
+    /// much unsent output, the other frames wait until it is written.
     fn process(&mut self, local: &mut S::ConnectionState) -> Result<(), CloseReason> {
         let mut done = 0;
         self.stalled = false;

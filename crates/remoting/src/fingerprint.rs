@@ -3,7 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// Identifies a version of a file. Kubernetes replaces the files of a Secret by others, so the inode is a part of it.
+/// Identifies a version of a file. Kubernetes replaces the files of a Secret by others, so the
+/// inode is a part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileFingerprint(Option<(u64, i64, i64, u64)>);
 

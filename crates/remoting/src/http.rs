@@ -1,7 +1,8 @@
 //! Probes and metrics over HTTP.
 //!
-//! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the broker's threads are
-//! busy or its disk hangs. [`HealthCheck`] provides the content of the responses. Only its metrics may block.
+//! They have a thread and a runtime of their own, so that `/livez` is answered in time even if the
+//! broker's threads are busy or its disk hangs. [`HealthCheck`] provides the content of the
+//! responses. Only its metrics may block.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,7 +32,8 @@ const MAX_CONNECTIONS: usize = 64;
 /// A client that has not sent its request within this time is disconnected.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// At the end, metrics that are being collected get this time. A disk that hangs must not keep the process alive.
+/// At the end, metrics that are being collected get this time. A disk that hangs must not keep the
+/// process alive.
 const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The paths that are missing without the port, for messages.
@@ -45,7 +47,8 @@ pub trait HealthCheck: Send + Sync + 'static {
     fn live(&self) -> Result<(), String>;
     fn ready(&self) -> Result<(), String>;
     fn started(&self) -> Result<(), String>;
-    /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called once at a time.
+    /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called
+    /// once at a time.
     fn metrics(&self) -> String;
 }
 
@@ -80,8 +83,9 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<Pr
     start(listener, address, health, false)
 }
 
-/// The same for the default port. RocketMQ's own servers have no such port, so it must not disturb others. If the port
-/// is in use, nothing is served. If another server of ours is configured to use the port, it gets it, even later.
+/// The same for the default port. RocketMQ's own servers have no such port, so it must not disturb
+/// others. If the port is in use, nothing is served. If another server of ours is configured to use
+/// the port, it gets it, even later.
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
@@ -227,8 +231,8 @@ fn evict_connection(open: &mut Vec<(IpAddr, AbortHandle)>) {
     }
 }
 
-/// Collects the metrics on a thread that may block, when nobody else does. If the client gives up, the permit stays
-/// taken until the thread is done.
+/// Collects the metrics on a thread that may block, when nobody else does. If the client gives up,
+/// the permit stays taken until the thread is done.
 async fn metrics(health: Arc<dyn HealthCheck>, collector: Arc<Semaphore>) -> Option<String> {
     let permit = collector.acquire_owned().await.ok()?;
     let collect = move || {

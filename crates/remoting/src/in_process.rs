@@ -1,5 +1,6 @@
-//! A client and a service in the same process. There is neither a socket nor a task between them: the task that sends a request
-//! serves it, too, and a response goes directly to the task that waits for it.
+//! A client and a service in the same process. There is neither a socket nor a task between them:
+//! the task that sends a request serves it, too, and a response goes directly to the task that
+//! waits for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,16 +8,17 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
+use protocol::frame::split_frame;
+use protocol::{HeaderCache, RemotingCommand};
 
 use crate::connection::{Connection, InvokeError, PendingResponse, RequestView};
 use crate::server::{RemotingService, ServerConfig};
-use protocol::frame::split_frame;
-use protocol::{HeaderCache, RemotingCommand};
 
 /// Larger buffers are freed after each request.
 const MAX_RETAINED_BUFFER: usize = 16 * 1024;
 
-/// The client's end of a connection. Its owner calls [`InProcessClient::check_liveness`] from time to time.
+/// The client's end of a connection. Its owner calls [`InProcessClient::check_liveness`] from time
+/// to time.
 pub struct InProcessClient<S: RemotingService> {
     service: Arc<S>,
     /// What the service sees of the client.
@@ -40,7 +42,8 @@ struct InProcessServerState<L> {
 }
 
 impl<S: RemotingService> InProcessClient<S> {
-    /// Connects a client with this address. `asked` gets what the service asks the client, and may answer.
+    /// Connects a client with this address. `asked` gets what the service asks the client, and may
+    /// answer.
     pub fn connect(
         service: Arc<S>,
         peer: SocketAddr,
@@ -124,7 +127,8 @@ impl<S: RemotingService> InProcessClient<S> {
         Ok(InProcessCall(expected))
     }
 
-    /// Ends a connection that was idle for too long, or that the service has closed. Returns whether it is still open.
+    /// Ends a connection that was idle for too long, or that the service has closed. Returns
+    /// whether it is still open.
     pub fn check_liveness(&self) -> bool {
         let active = self.desk.lock().active;
         if !self.is_open() || active.is_some_and(|at| at.elapsed() >= self.idle) {
@@ -179,7 +183,8 @@ mod tests {
     const ASK_BACK: i32 = 1;
     const LATER: i32 = 2;
 
-    /// Repeats the body. Before that, it asks the client something, or keeps the response until the connection closes.
+    /// Repeats the body. Before that, it asks the client something, or keeps the response until the
+    /// connection closes.
     #[derive(Default)]
     struct InProcessEchoService {
         asked: Mutex<Vec<tokio::task::JoinHandle<Option<i32>>>>,

@@ -1,7 +1,7 @@
 //! Connections that speak RocketMQ's remoting [`protocol`].
 //!
-//! [`server`] and [`client`] exchange frames over tokio, and [`in_process`] does so inside one process.
-//! [`resolver`] resolves names, [`listen`] opens ports, [`tls`] encrypts connections and
+//! [`server`] and [`client`] exchange frames over tokio, and [`in_process`] does so inside one
+//! process. [`resolver`] resolves names, [`listen`] opens ports, [`tls`] encrypts connections and
 //! [`signature`] signs requests. [`http`] serves probes and [`metrics`].
 
 pub mod client;

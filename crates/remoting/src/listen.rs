@@ -1,8 +1,9 @@
-//! Opens listening sockets for IPv4 and IPv6, and lets servers on one machine release default ports to each other.
+//! Opens listening sockets for IPv4 and IPv6, and lets servers on one machine release default ports
+//! to each other.
 //!
-//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If a port is in use by one of
-//! our servers only because it is that server's default, a server that is configured to use the port gets it, see
-//! [`crate::http::serve_on_default_port`].
+//! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server. If a port is
+//! in use by one of our servers only because it is that server's default, a server that is
+//! configured to use the port gets it, see [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -13,7 +14,8 @@ use socket2::{Domain, Socket, Type};
 /// Limit of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Limit for the response of a server that holds a default port. It has a thread only for this, so it answers at once.
+/// Limit for the response of a server that holds a default port. It has a thread only for this, so
+/// it answers at once.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP method of the request to release a port. No web page can make a browser send it.
@@ -68,7 +70,8 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Converts the address of an IPv4 client. A socket for both families reports it as `::ffff:a.b.c.d`.
+/// Converts the address of an IPv4 client. A socket for both families reports it as
+/// `::ffff:a.b.c.d`.
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -1,12 +1,13 @@
-//! Limits log lines about something that fails repeatedly: one at once, then one from time to time, and one when it
-//! works again. After each attempt the caller asks [`LogThrottle`] whether to log.
+//! Limits log lines about something that fails repeatedly: one at once, then one from time to time,
+//! and one when it works again. After each attempt the caller asks [`LogThrottle`] whether to log.
 
 use std::time::{Duration, Instant};
 
 /// The same reason is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Another reason is logged at once, but at least this long after the last line, because two reasons may alternate.
+/// Another reason is logged at once, but at least this long after the last line, because two
+/// reasons may alternate.
 pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of one thing that is tried again and again.

@@ -11,14 +11,13 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Metric, Registry};
-
 use protocol::request_code;
 
 /// Names and values of the labels of one series.
 pub type MetricLabels = Vec<(&'static str, String)>;
 
-/// The content of one answer to `/metrics`, in OpenMetrics format. Names of counters are given without `_total`, which
-/// the format adds.
+/// The content of one answer to `/metrics`, in OpenMetrics format. Names of counters are given
+/// without `_total`, which the format adds.
 #[derive(Debug)]
 pub struct MetricsPage(Registry);
 
@@ -44,7 +43,8 @@ impl MetricsPage {
         self.gauge(name, help, i64::from(value));
     }
 
-    /// Adds one such value for each combination of labels. Without any, the response still describes the metric.
+    /// Adds one such value for each combination of labels. Without any, the response still
+    /// describes the metric.
     pub fn gauges<V>(&mut self, name: &str, help: &str, rows: Vec<(MetricLabels, V)>)
     where
         V: EncodeGaugeValue + Debug + Send + Sync + 'static,
@@ -68,7 +68,8 @@ impl MetricsPage {
         self.0.register(name, help, CounterSeries(rows));
     }
 
-    /// Adds a histogram: the upper bound of each bucket with the number of its values, and the sum of all values.
+    /// Adds a histogram: the upper bound of each bucket with the number of its values, and the sum
+    /// of all values.
     pub fn histogram(&mut self, name: &str, help: &str, buckets: Vec<(f64, u64)>, sum: f64) {
         self.0
             .register(name, help, HistogramBuckets { buckets, sum });

@@ -1,8 +1,8 @@
 //! Resolves names: first with a hosts file, then with the system's resolver.
 //!
-//! `ROCKETMQ_HOSTS_FILE` names a file in the format of `/etc/hosts`. A name on several lines has several addresses. The
-//! file is read again for each look-up, so a name can change its address at any time. So the same configuration works
-//! with and without the DNS of a cluster.
+//! `ROCKETMQ_HOSTS_FILE` names a file in the format of `/etc/hosts`. A name on several lines has
+//! several addresses. The file is read again for each look-up, so a name can change its address at
+//! any time. So the same configuration works with and without the DNS of a cluster.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,8 +12,9 @@ use std::path::PathBuf;
 /// Environment variable with the path of the hosts file.
 pub const HOSTS_FILE_ENV: &str = "ROCKETMQ_HOSTS_FILE";
 
-/// The addresses of a list such as `host:port;host2:port`. Semicolons, commas and spaces are accepted as separators,
-/// also quotes, `http://` before an address, and the punctuation of Chinese keyboards.
+/// The addresses of a list such as `host:port;host2:port`. Semicolons, commas and spaces are
+/// accepted as separators, also quotes, `http://` before an address, and the punctuation of Chinese
+/// keyboards.
 pub fn addresses(list: &str) -> Vec<String> {
     let list = list.replace('\u{ff1a}', ":");
     let separates = |c: char| c.is_whitespace() || matches!(c, ';' | ',' | '\u{ff1b}' | '\u{ff0c}');
@@ -91,8 +92,9 @@ impl HostResolver {
         Ok(found)
     }
 
-    /// All addresses of a list `host:port;host2:port`, in order and without duplicates. It fails only if no name can be
-    /// resolved, because one wrong name must not prevent the use of the other name servers.
+    /// All addresses of a list `host:port;host2:port`, in order and without duplicates. It fails
+    /// only if no name can be resolved, because one wrong name must not prevent the use of the
+    /// other name servers.
     pub async fn resolve(&self, list: &str) -> io::Result<Vec<SocketAddr>> {
         let mut all: Vec<SocketAddr> = Vec::new();
         let mut failure = None;

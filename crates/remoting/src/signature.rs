@@ -1,5 +1,5 @@
-//! Signatures of requests, as Apache's ACL defines them (upstream `AclUtils`): HMAC-SHA1 with the user's secret over the
-//! values of all ext fields, sorted by name, and the body.
+//! Signatures of requests, as Apache's ACL defines them (upstream `AclUtils`): HMAC-SHA1 with the
+//! user's secret over the values of all ext fields, sorted by name, and the body.
 //!
 //! No type here shows a secret, neither in logs nor in errors.
 
@@ -8,10 +8,9 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, Mac as _};
+use protocol::{HeaderView, RawText, RemotingCommand};
 use serde::Deserialize;
 use sha1::Sha1;
-
-use protocol::{HeaderView, RawText, RemotingCommand};
 
 /// Field with the name of the user.
 pub const ACCESS_KEY: &str = "AccessKey";
@@ -171,9 +170,10 @@ impl<'a> SignedRequest<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use protocol::SerializeType;
     use protocol::frame::split_frame;
+
+    use super::*;
 
     fn credentials(secret: &str) -> Credentials {
         Credentials {

@@ -1,8 +1,8 @@
-//! TLS with the settings of Apache's servers. One port serves connections with and without it: the first byte of a
-//! connection decides.
+//! TLS with the settings of Apache's servers. One port serves connections with and without it: the
+//! first byte of a connection decides.
 //!
-//! [`Tls`] has the certificates of a process. It reads them again when their files change; open connections stay open.
-//! [`MaybeTlsStream`] is a connection that may be encrypted.
+//! [`Tls`] has the certificates of a process. It reads them again when their files change; open
+//! connections stay open. [`MaybeTlsStream`] is a connection that may be encrypted.
 
 mod certificates;
 mod settings;
@@ -27,14 +27,16 @@ use self::stream::TlsTransport;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
-/// First byte of a TLS connection. No valid frame begins with it, because its length would be 369 MB.
+/// First byte of a TLS connection. No valid frame begins with it, because its length would be 369
+/// MB.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// A handshake that takes longer fails, as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const SECONDS_PER_DAY: i64 = 86_400;
-/// The log names an address that is refused again after this time, and at most so many in that time.
+/// The log names an address that is refused again after this time, and at most so many in that
+/// time.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
 const MAX_LOGGED_ADDRESSES: usize = 100;
 
@@ -234,13 +236,14 @@ impl TlsContext {
         server.into_iter().chain(client).min()
     }
 
-    /// Number of connections that were refused: failed handshakes, and connections without TLS if it is required.
+    /// Number of connections that were refused: failed handshakes, and connections without TLS if
+    /// it is required.
     pub fn rejected_count(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Reads the files again if they have changed. If they cannot be used, the previous certificates stay in use.
-    /// Blocks.
+    /// Reads the files again if they have changed. If they cannot be used, the previous
+    /// certificates stay in use. Blocks.
     pub fn refresh(&self) -> Result<bool, TlsSetupError> {
         let now = file_fingerprints(&self.settings);
         if std::mem::replace(&mut *self.seen.lock(), now.clone()) == now {
@@ -373,7 +376,8 @@ impl TlsContext {
         self.accept_with_or_log(stream, self.server.as_ref()).await
     }
 
-    /// The same for a slave, or a member of the group. It may need a certificate even if other clients need none.
+    /// The same for a slave, or a member of the group. It may need a certificate even if other
+    /// clients need none.
     pub async fn accept_peer_or_log(
         &self,
         stream: TcpStream,

@@ -1,5 +1,6 @@
-//! The queues of one topic, by broker name. There can be 100,000 topics, and most are on one or two brokers. Therefore
-//! this is a sorted list with shared names; a map of maps would need a kilobyte for each topic.
+//! The queues of one topic, by broker name. There can be 100,000 topics, and most are on one or two
+//! brokers. Therefore this is a sorted list with shared names; a map of maps would need a kilobyte
+//! for each topic.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The addresses that clients outside of the Kubernetes cluster use. Name servers tell them to everybody who asks through
-//! their second port, and the brokers' own addresses to all others.
+//! The addresses that clients outside of the Kubernetes cluster use. Name servers tell them to
+//! everybody who asks through their second port, and the brokers' own addresses to all others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,8 +24,9 @@ pub struct ExternalPorts {
     pub grpc: i32,
 }
 
-/// The ports of a broker, counted from the first port of the cluster, which belongs to the name servers. They depend only
-/// on the broker's numbers, so they stay when a cluster grows. Two brokers share six ports in a row.
+/// The ports of a broker, counted from the first port of the cluster, which belongs to the name
+/// servers. They depend only on the broker's numbers, so they stay when a cluster grows. Two
+/// brokers share six ports in a row.
 pub fn ports(first: i32, group: i32, ordinal: i32) -> ExternalPorts {
     let index = group * MAX_REPLICAS_PER_GROUP + ordinal;
     let fast = first + 1 + index / 2 * 6 + index % 2;
@@ -53,8 +54,8 @@ pub struct ExternalAddresses {
 const MAX_GRPC_ENDPOINTS: usize = 6;
 
 impl ExternalAddresses {
-    /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's clients take several IPs, but only
-    /// one name.
+    /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
+    /// clients take several IPs, but only one name.
     pub fn grpc_endpoints(&self) -> Option<String> {
         let all = || self.grpc.values().map(String::as_str);
         let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
@@ -139,8 +140,8 @@ pub fn addresses(
     found
 }
 
-/// The table that name servers need: the address with which a broker registers, and the one for clients outside. Brokers read
-/// there where the gRPC ports are.
+/// The table that name servers need: the address with which a broker registers, and the one for
+/// clients outside. Brokers read there where the gRPC ports are.
 pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, String> {
     let external = &observed.external;
     let main = external.brokers.iter().map(|found| (BROKER_PORT, found));

@@ -1,21 +1,24 @@
 //! Decides what may be done now, and says why everything else must wait.
 //!
-//! Each reconcile makes a new plan from what it observes; nothing is remembered from earlier ones. A plan has all
-//! objects to apply. Invariant: it restarts at most **one** pod of a group, and the next ones only when all pods are
-//! ready and registered again. Clusters with four groups or more restart brokers of several groups together (`together`). A change that is refused becomes a [`RejectedChange`], whose message appears in a
-//! condition and an event.
+//! Each reconcile makes a new plan from what it observes; nothing is remembered from earlier ones.
+//! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
+//! next ones only when all pods are ready and registered again. Clusters with four groups or more
+//! restart brokers of several groups together (`together`). A change that is refused becomes a
+//! [`RejectedChange`], whose message appears in a condition and an event.
 //!
 //! Order of a rolling restart:
-//! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair them. But if a pod of
-//!    the same kind is unhealthy *with* the new settings, no other pod restarts, so that a bad change stops at one pod.
-//!    Brokers also wait for healthy name servers: without one they are unready, yet still serve.
-//! 2. Name servers, then one broker group after the other. Within a group: brokers that are behind, then slaves and
-//!    followers from the highest ordinal down, and the master last. An elected leader is last even if it is not ready.
+//! 1. Pods that are outdated and not ready: they serve nobody, and the new settings may repair
+//!    them. But if a pod of the same kind is unhealthy *with* the new settings, no other pod
+//!    restarts, so that a bad change stops at one pod. Brokers also wait for healthy name servers:
+//!    without one they are unready, yet still serve.
+//! 2. Name servers, then one broker group after the other. Within a group: brokers that are behind,
+//!    then slaves and followers from the highest ordinal down, and the master last. An elected
+//!    leader is last even if it is not ready.
 //!
-//! A ready pod restarts only when it is its turn. If it does not answer the operator, it may still serve clients. A
-//! broker is healthy when it is registered and has caught up with its master; so a master restarts only when others
-//! have all its messages. Invariant: no restart leaves a dledger group without a majority of members that are up and
-//! caught up.
+//! A ready pod restarts only when it is its turn. If it does not answer the operator, it may still
+//! serve clients. A broker is healthy when it is registered and has caught up with its master; so a
+//! master restarts only when others have all its messages. Invariant: no restart leaves a dledger
+//! group without a majority of members that are up and caught up.
 
 mod dynamic_config;
 pub mod group;
@@ -29,9 +32,13 @@ mod update;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use dynamic_config::recorded_keys;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
+pub use rebuild::REBUILD_REFUSED;
+pub use resize::QUORUM_AT_RISK;
+pub use update::settings_version;
 
 use self::group::{BrokerGroupState, MAX_LAG_BYTES, RaftGroupState, describe_lag};
 use self::parallel_restart::{CanaryStatus, RestartCandidate};
@@ -45,11 +52,6 @@ use crate::build::{
 use crate::security::{self, PasswordRotation, TlsSettings};
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{ValidatedCluster, size_bytes};
-
-pub use dynamic_config::recorded_keys;
-pub use rebuild::REBUILD_REFUSED;
-pub use resize::QUORUM_AT_RISK;
-pub use update::settings_version;
 
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -90,13 +92,14 @@ impl ObservedCluster {
             .find(|set| set.metadata.name.as_deref() == Some(name))
     }
 
-    /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster wakes up.
+    /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster
+    /// wakes up.
     fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         hibernate::size(self.stateful_set(stateful_set)?)
     }
 
-    /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing for a moment, while its
-    /// pods run.
+    /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
+    /// for a moment, while its pods run.
     pub fn groups(&self) -> impl Iterator<Item = i32> {
         let of_sets = self.stateful_sets.iter().filter_map(|set| {
             let labels = set.metadata.labels.as_ref()?;
@@ -134,7 +137,8 @@ pub struct ObservedPod {
     pub revision: Option<String>,
     pub ready: bool,
     pub terminating: bool,
-    /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a container that crashes.
+    /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
+    /// container that crashes.
     pub trouble: Option<String>,
     /// A user wants this pod to be restarted.
     pub restart: Option<RestartRequest>,
@@ -161,14 +165,15 @@ pub enum RestartRequest {
     Now,
 }
 
-/// What a name server or broker reports about itself, and what the name servers report about the broker.
+/// What a name server or broker reports about itself, and what the name servers report about the
+/// broker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ServerReport {
     /// Hash of the file with which it started.
     pub config_hash: Option<String>,
     pub version: Option<String>,
-    /// Whether every name server lists the broker with its address, and with the right id if the ordinal determines the
-    /// id.
+    /// Whether every name server lists the broker with its address, and with the right id if the
+    /// ordinal determines the id.
     pub registered: bool,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
@@ -261,7 +266,8 @@ impl ReconcilePlan {
 pub struct ReconcilePlan {
     /// The cluster to carry out: the requested one without the refused changes.
     pub cluster: ValidatedCluster,
-    /// All objects, to be applied in this order. All other objects of the cluster are to be deleted.
+    /// All objects, to be applied in this order. All other objects of the cluster are to be
+    /// deleted.
     pub objects: ClusterObjects,
     /// The pod to restart, if one may restart now.
     pub restart: Option<PodRestart>,
@@ -276,8 +282,8 @@ pub struct ReconcilePlan {
     /// Whether the next restart waits because it would leave a group without a majority.
     pub at_risk: bool,
     pub refusals: Vec<RejectedChange>,
-    /// The next change of a group's members that its leader is asked for, if one is allowed now. No pod restarts at the
-    /// same time.
+    /// The next change of a group's members that its leader is asked for, if one is allowed now. No
+    /// pod restarts at the same time.
     pub member_step: Option<MembershipStep>,
     /// Keys to set in running brokers.
     pub configure: Vec<BrokerConfigUpdate>,
@@ -324,8 +330,8 @@ impl std::fmt::Display for MembershipChange {
     }
 }
 
-/// A StatefulSet whose volumes should be larger. Its claim templates cannot be changed, so it is made again when all
-/// volumes have grown; its pods keep running.
+/// A StatefulSet whose volumes should be larger. Its claim templates cannot be changed, so it is
+/// made again when all volumes have grown; its pods keep running.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeExpansion {
     pub stateful_set: String,
@@ -347,8 +353,9 @@ pub struct BrokerConfigUpdate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRestart {
     pub pod: String,
-    /// The pod is ready, so it is evicted, not deleted. Eviction respects the PodDisruptionBudget, so a node drain at the same time cannot take a second
-    /// pod of the group. A pod that is not ready is deleted: it serves no client, and Kubernetes might refuse its eviction for ever.
+    /// The pod is ready, so it is evicted, not deleted. Eviction respects the PodDisruptionBudget,
+    /// so a node drain at the same time cannot take a second pod of the group. A pod that is not
+    /// ready is deleted: it serves no client, and Kubernetes might refuse its eviction for ever.
     pub evict: bool,
     /// Only the pod with this uid is removed, not one that has replaced it meanwhile.
     pub uid: String,
@@ -489,8 +496,8 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
     }
 }
 
-/// Refuses a change to or from dledger, because the log formats differ. The API server refuses it, too, unless an old
-/// definition is installed.
+/// Refuses a change to or from dledger, because the log formats differ. The API server refuses it,
+/// too, unless an old definition is installed.
 fn reject_dledger_switch(
     cluster: &ValidatedCluster,
     observed: &ObservedCluster,
@@ -521,8 +528,8 @@ fn reject_dledger_switch(
     })
 }
 
-/// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec asks for larger volumes,
-/// the result says so.
+/// Keeps the volume claims of existing StatefulSets, because they cannot be changed. If the spec
+/// asks for larger volumes, the result says so.
 fn keep_claims(
     objects: &mut ClusterObjects,
     observed: &ObservedCluster,
@@ -608,8 +615,8 @@ struct RollingRestartPlan {
     at_risk: bool,
 }
 
-/// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers that will be removed
-/// are left out: they need no restart, and others need not wait for them.
+/// All pods that take part in a rolling restart, in order, and the state of the groups. Brokers
+/// that will be removed are left out: they need no restart, and others need not wait for them.
 fn restart_order(
     cluster: &ValidatedCluster,
     observed: &ObservedCluster,
@@ -657,7 +664,8 @@ fn plan_rolling_restart(
     let mut roll = RollingRestartPlan::default();
     // A pod that a user wants to be restarted without any check.
     let mut at_once: Option<PodRestart> = None;
-    // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready pods.
+    // Candidates, the least harmful first: pods that cannot run, pods that are not ready, ready
+    // pods.
     let mut broken: Option<PodRestart> = None;
     // A pod whose server runs while another of its containers fails.
     let mut failing_sidecar: Option<(ClusterComponent, PodRestart)> = None;
@@ -669,11 +677,13 @@ fn plan_rolling_restart(
     let mut follower: Option<(i32, PodRestart)> = None;
     // A step that has begun. Nothing restarts until it is done.
     let mut on_its_way: Option<String> = None;
-    // An unhealthy pod. Until it is healthy, only a pod that is itself outdated and not ready may restart.
+    // An unhealthy pod. Until it is healthy, only a pod that is itself outdated and not ready may
+    // restart.
     let mut not_well: Option<String> = None;
     // A restart that would leave a group without a majority.
     let mut at_risk: Option<String> = None;
-    // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would spread the problem.
+    // Kinds of pods that are unhealthy with the new settings. Restarting more of a kind would
+    // spread the problem.
     let mut new_and_not_well: Vec<ClusterComponent> = Vec::new();
     let mut name_servers_healthy = true;
 
@@ -700,7 +710,8 @@ fn plan_rolling_restart(
             || configured_role(cluster.mode, wanted.ordinal) == Some(ReplicaRole::Master);
         let asked = || pod.restart.map(|_| "a user asked for it".to_owned());
         let why = outdated(objects, pod, &revision).or_else(asked);
-        // A broker that is behind serves nobody. If it has to restart anyway, pods before it need not wait for it.
+        // A broker that is behind serves nobody. If it has to restart anyway, pods before it need
+        // not wait for it.
         if let Err(unwell) = &well
             && (unwell.availability != PodAvailability::Behind || why.is_none())
         {
@@ -809,9 +820,9 @@ fn plan_rolling_restart(
     roll
 }
 
-/// Why a restart must wait so that a dledger group keeps a majority of members that are up and caught up. A member that
-/// does not count towards the majority now may restart at any time. If no leader answers, only a member that is not
-/// ready may restart.
+/// Why a restart must wait so that a dledger group keeps a majority of members that are up and
+/// caught up. A member that does not count towards the majority now may restart at any time. If no
+/// leader answers, only a member that is not ready may restart.
 fn quorum_blocker(
     group: &BrokerGroupState,
     wanted: &DesiredPod,

@@ -1,8 +1,10 @@
-//! Users, permissions and TLS: what the servers of a cluster use now, and the content of the Secrets with it.
+//! Users, permissions and TLS: what the servers of a cluster use now, and the content of the
+//! Secrets with it.
 //!
-//! Every step from one setting to the next must leave all servers able to reach each other while some of them already
-//! have the new setting. So servers check each other's certificates only when all of them have one,
-//! and they trust a new authority before the first of them presents its certificate.
+//! Every step from one setting to the next must leave all servers able to reach each other while
+//! some of them already have the new setting. So servers check each other's certificates only when
+//! all of them have one, and they trust a new authority before the first of them presents its
+//! certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,8 +32,8 @@ pub struct SecuritySettings {
     pub requires_client_certificates: bool,
 }
 
-/// The passwords for requests of brokers to each other, as numbers (`brokersPassword` of the spec). Each number has a user of
-/// its own, because a user has only one password.
+/// The passwords for requests of brokers to each other, as numbers (`brokersPassword` of the spec).
+/// Each number has a user of its own, because a user has only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
     /// Brokers, console and operator sign with this one.
@@ -51,8 +53,8 @@ impl PasswordRotation {
         Self { with, knows: None }
     }
 
-    /// The next step to this number: first all brokers know both, then they sign with the new one, then they forget the old
-    /// one.
+    /// The next step to this number: first all brokers know both, then they sign with the new one,
+    /// then they forget the old one.
     fn step_towards(wanted: i32, pods: &[ObservedPod]) -> Self {
         let of_brokers = || pods.iter().filter_map(|pod| pod.signs);
         let in_use: BTreeSet<i32> = of_brokers().map(|signs| signs.with).collect();
@@ -219,8 +221,8 @@ pub(crate) fn apply_effective_settings(cluster: &mut ValidatedCluster, observed:
     if now == cluster.security {
         return;
     }
-    // Each step is a change that the user has asked for. Without a fingerprint of its own, it would wait like a change
-    // that came with a new version of the operator.
+    // Each step is a change that the user has asked for. Without a fingerprint of its own, it would
+    // wait like a change that came with a new version of the operator.
     let step = |asked: &str, step: &dyn std::fmt::Debug| {
         config_hash(format!("{asked} {step:?}").as_bytes())
     };

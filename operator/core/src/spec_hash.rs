@@ -1,8 +1,9 @@
 //! Fingerprints of what a spec asks for its pods.
 //!
-//! The operator must tell a change of the spec, which it carries out at once, from a change that came with a new version
-//! of the operator, which waits for the cluster's turn. So a fingerprint must be the same in all versions: it covers only
-//! what the user wrote, without defaults. A field that a later version adds is not in it until somebody uses the field.
+//! The operator must tell a change of the spec, which it carries out at once, from a change that
+//! came with a new version of the operator, which waits for the cluster's turn. So a fingerprint
+//! must be the same in all versions: it covers only what the user wrote, without defaults. A field
+//! that a later version adds is not in it until somebody uses the field.
 
 use serde_json::{Value, json};
 
@@ -39,7 +40,8 @@ impl SpecHash {
     pub fn from_spec(spec: &RocketClusterSpec) -> Self {
         // Types of this crate always serialize.
         let written = serde_json::to_value(spec).unwrap_or_default();
-        // Fields with a default that came later are here, too. Otherwise an upgrade would look like a change by the user.
+        // Fields with a default that came later are here, too. Otherwise an upgrade would look like
+        // a change by the user.
         let defaults = json!({
             "broker": BrokerSpec::default(),
             "nameServer": NameServerSpec::default(),
@@ -73,8 +75,8 @@ fn is_dynamic(line: &str) -> bool {
         .is_some_and(|(key, _)| keys::is_dynamic(key))
 }
 
-/// Adds a line `path=value` for every value that differs from its default. A value that is off or empty is the same as
-/// one that is not there.
+/// Adds a line `path=value` for every value that differs from its default. A value that is off or
+/// empty is the same as one that is not there.
 fn flatten(path: &str, value: &Value, default: &Value, lines: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
@@ -122,8 +124,8 @@ mod tests {
         assert!(all.name_server != plain.name_server && all.broker != plain.broker);
     }
 
-    /// These values are stored in every installation. If one of them changes, a new version of the operator restarts all
-    /// pods unasked.
+    /// These values are stored in every installation. If one of them changes, a new version of the
+    /// operator restarts all pods unasked.
     #[test]
     fn a_fingerprint_is_the_same_in_all_versions() {
         let of = hash_of(

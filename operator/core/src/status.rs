@@ -1,10 +1,11 @@
 //! What the user sees: conditions with a reason and a message, and a row for each broker.
 //!
-//! `Ready` says whether the cluster works as requested, `Progressing` whether the operator is still changing it, and
-//! `Degraded` whether the user has to do something. A condition keeps its time as long as its status stays the same, so
-//! the status of an unchanged cluster does not change.
+//! `Ready` says whether the cluster works as requested, `Progressing` whether the operator is still
+//! changing it, and `Degraded` whether the user has to do something. A condition keeps its time as
+//! long as its status stays the same, so the status of an unchanged cluster does not change.
 //!
-//! `Ready` stays true while a planned restart stops one pod after the other, as long as each comes back in time.
+//! `Ready` stays true while a planned restart stops one pod after the other, as long as each comes
+//! back in time.
 //!
 //! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
 
@@ -28,10 +29,9 @@ use crate::build::{
     NAME_SERVER_PORT, configured_role, names,
 };
 use crate::plan::group::{BrokerGroupState, RaftGroupState};
-use crate::plan::parallel_restart;
 use crate::plan::{
     DesiredPod, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan,
-    UnhealthyPod, check_healthy, desired_pods, settings_version, volume_size,
+    UnhealthyPod, check_healthy, desired_pods, parallel_restart, settings_version, volume_size,
 };
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::ValidatedCluster;
@@ -48,8 +48,8 @@ pub const UPDATE_PENDING: &str = "UpdatePending";
 /// The spec protects less than it seems to. This condition exists only while it is true.
 pub const SECURITY_WARNING: &str = "SecurityWarning";
 
-/// The same as [`PROGRESSING`] for tools that know no RocketClusters, such as Flux and `helm --wait`. These two
-/// conditions exist only while they are true.
+/// The same as [`PROGRESSING`] for tools that know no RocketClusters, such as Flux and
+/// `helm --wait`. These two conditions exist only while they are true.
 pub(crate) const RECONCILING: &str = "Reconciling";
 /// Nothing goes on until the user does something.
 pub const STALLED: &str = "Stalled";
@@ -62,14 +62,15 @@ const MAX_MESSAGE_CHARS: usize = 2_000;
 const MAX_WAITS: usize = 100;
 /// A longer wait becomes `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
-/// The same if Kubernetes reports a reason why a pod is not created. This rarely resolves itself, but an account or a
-/// volume may be created a moment later.
+/// The same if Kubernetes reports a reason why a pod is not created. This rarely resolves itself,
+/// but an account or a volume may be created a moment later.
 const REFUSED_WAIT_SECONDS: i64 = 30;
-/// The same if Kubernetes reports why an existing pod does not start, or that its node is lost. A volume may need a moment
-/// until its old node lets it go.
+/// The same if Kubernetes reports why an existing pod does not start, or that its node is lost. A
+/// volume may need a moment until its old node lets it go.
 const NOT_STARTED_WAIT_SECONDS: i64 = 60;
-/// A member of a dledger group must be missing for this long until the status says that its group can spare no other. At
-/// the end of a planned restart, a leader may not have heard from everybody yet.
+/// A member of a dledger group must be missing for this long until the status says that its group
+/// can spare no other. At the end of a planned restart, a leader may not have heard from everybody
+/// yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
 /// Reason of a condition: a step takes too long. Deployments use the same reason.
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
@@ -385,8 +386,8 @@ pub fn reports_rolling(status: Option<&RocketClusterStatus>) -> bool {
         .any(|c| c.type_ == PROGRESSING && c.reason == ROLLING)
 }
 
-/// Whether the unhealthy pods are what a planned restart causes: no more pods are away than restart together. Others may be not ready for a moment,
-/// because they have no master or no name server.
+/// Whether the unhealthy pods are what a planned restart causes: no more pods are away than restart
+/// together. Others may be not ready for a moment, because they have no master or no name server.
 fn is_planned(
     cluster: &ValidatedCluster,
     observed: &ObservedCluster,
@@ -613,8 +614,8 @@ fn healthy(
     check_healthy(observed, wanted, group)
 }
 
-/// All current waits: pods, and the next step if it waits for something else. A wait that was there before keeps its
-/// start.
+/// All current waits: pods, and the next step if it waits for something else. A wait that was there
+/// before keeps its start.
 fn waits(
     plan: &ReconcilePlan,
     unwell: &[(&DesiredPod, String)],
@@ -726,7 +727,8 @@ fn degraded_condition(
     }
 }
 
-/// What the user can do about a pod that is waited for too long, if the wait itself does not say it.
+/// What the user can do about a pod that is waited for too long, if the wait itself does not say
+/// it.
 fn remedy(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -826,7 +828,8 @@ fn group_status(group: &BrokerGroupState) -> BrokerGroupStatus {
     }
 }
 
-/// The status without numbers that change with every message. Such a change alone is no reason to write the status.
+/// The status without numbers that change with every message. Such a change alone is no reason to
+/// write the status.
 pub fn without_statistics(status: &RocketClusterStatus) -> RocketClusterStatus {
     let mut status = status.clone();
     for group in &mut status.broker_groups {

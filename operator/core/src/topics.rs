@@ -1,11 +1,13 @@
-//! Topics, consumer groups and users as objects (`RocketTopic`, `RocketConsumerGroup`, `RocketUser`): decides what each broker has to change,
-//! and what the status of each object says.
+//! Topics, consumer groups and users as objects (`RocketTopic`, `RocketConsumerGroup`,
+//! `RocketUser`): decides what each broker has to change, and what the status of each object says.
 //!
-//! An object sets only the fields that its spec has; everything else stays as a broker has it. If several objects have the
-//! same name in RocketMQ, the oldest one counts. Topics and groups without an object are not touched.
+//! An object sets only the fields that its spec has; everything else stays as a broker has it. If
+//! several objects have the same name in RocketMQ, the oldest one counts. Topics and groups without
+//! an object are not touched.
 //!
-//! There are no finalizers, so nobody waits for the operator when an object is deleted. Instead, the operator notes the
-//! names that are to be deleted with their objects, and looks for those that have no object any more.
+//! There are no finalizers, so nobody waits for the operator when an object is deleted. Instead,
+//! the operator notes the names that are to be deleted with their objects, and looks for those that
+//! have no object any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -276,7 +278,8 @@ fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
     all.into_values().collect()
 }
 
-/// The first user of a cluster, whose name and password are in a Secret. No object may have the same name.
+/// The first user of a cluster, whose name and password are in a Secret. No object may have the
+/// same name.
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
     let settings = json!({PASSWORD: password, USER_TYPE: "Super", USER_STATUS: "enable"});
     DesiredMetadata {
@@ -344,8 +347,8 @@ impl BrokerGroupMetadata {
     }
 }
 
-/// Ordered topics stay only where they are, because with more queues a key goes to another queue. `rebalanced` are those
-/// that the user wants on all broker groups.
+/// Ordered topics stay only where they are, because with more queues a key goes to another queue.
+/// `rebalanced` are those that the user wants on all broker groups.
 pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[String]) {
     let tables = brokers.iter().filter(|broker| !broker.leaves);
     let rows = tables.flat_map(|broker| broker.table.iter().flatten());
@@ -369,7 +372,8 @@ fn is_ordered(row: &MetadataFields) -> bool {
 /// What has to be done.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetadataPlan {
-    /// The names that are deleted when their objects are gone. They have to be noted before anything is changed.
+    /// The names that are deleted when their objects are gone. They have to be noted before
+    /// anything is changed.
     pub notes: BTreeSet<String>,
     pub changes: Vec<MetadataChange>,
     pub deletions: Vec<MetadataDeletion>,
@@ -467,8 +471,8 @@ fn number(settings: &MetadataFields, field: &str) -> Option<i32> {
     settings.get(field)?.as_i64()?.try_into().ok()
 }
 
-/// The topics that have more queues to read than their objects ask for. Before these queues are taken away, somebody
-/// has to find out which of them still have messages.
+/// The topics that have more queues to read than their objects ask for. Before these queues are
+/// taken away, somebody has to find out which of them still have messages.
 pub fn shrinking(declarations: &[DesiredMetadata], table: &MetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let wanted = number(&owner.settings, READ_QUEUES)?;
@@ -536,7 +540,8 @@ fn conflicting_cleanup_policy(
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeFailure {
-    /// The broker has answered that it does not make this change. Otherwise the next attempt may work.
+    /// The broker has answered that it does not make this change. Otherwise the next attempt may
+    /// work.
     pub refused: bool,
     pub why: String,
 }

@@ -1,8 +1,8 @@
 //! Decides when a cluster takes over what a new version of the operator changes.
 //!
-//! By default one cluster is updated after the other, in the order of namespace and name. If an update gets stuck, the
-//! clusters behind it keep their pods. A cluster that cannot be updated now, for example because its maintenance window
-//! is closed, lets the others pass.
+//! By default one cluster is updated after the other, in the order of namespace and name. If an
+//! update gets stuck, the clusters behind it keep their pods. A cluster that cannot be updated now,
+//! for example because its maintenance window is closed, lets the others pass.
 
 use k8s_openapi::jiff::civil::{Time, Weekday};
 use k8s_openapi::jiff::tz::TimeZone;
@@ -264,7 +264,8 @@ mod tests {
         let all = [queue_entry("a", waits, "2"), queue_entry("b", waits, "2")];
         assert_eq!(says("a", &all), None);
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
-        // Nobody begins before the clusters in front were looked at, and while another is being updated.
+        // Nobody begins before the clusters in front were looked at, and while another is being
+        // updated.
         let all = [queue_entry("a", None, "1"), queue_entry("b", waits, "2")];
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
         let all = [

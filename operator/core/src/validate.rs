@@ -1,7 +1,7 @@
 //! Checks a spec completely and fills in defaults, so that later steps only get valid input.
 //!
-//! It also repeats the rules of the API server, because the laptop runner has no API server, and an old definition may
-//! be installed.
+//! It also repeats the rules of the API server, because the laptop runner has no API server, and an
+//! old definition may be installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{LocalObjectReference, ResourceRequirements};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 
-use crate::access;
 use crate::api::{
     AccessSpec, AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ConfigProperties,
     ConsoleIngressSpec, ConsoleSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS,
@@ -21,15 +20,16 @@ use crate::api::{
 };
 use crate::build::security::TLS_VOLUMES;
 use crate::build::{BACKUP, RESTORE, names};
-use crate::keys;
 use crate::security::SecuritySettings;
 use crate::spec_hash::SpecHash;
 use crate::upgrade_queue::time_zone;
+use crate::{access, keys};
 
 /// The defaults with which the operator (or the laptop runner) was installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorDefaults {
-    /// Images are `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and `<repository>/rocketctl:<tag>`.
+    /// Images are `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and
+    /// `<repository>/rocketctl:<tag>`.
     pub repository: String,
     /// This is also the version of the operator, because all images of a release have the same tag.
     pub tag: String,
@@ -598,7 +598,8 @@ fn check_name(name: &str, problems: &mut FieldErrors) {
     }
 }
 
-/// Upstream's rule for topic names. It also applies to cluster and broker names, because each has a topic of its own.
+/// Upstream's rule for topic names. It also applies to cluster and broker names, because each has a
+/// topic of its own.
 fn check_rocketmq_name(path: &str, name: &str, problems: &mut FieldErrors) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-');
     if name.is_empty() || name.len() > 127 || !name.chars().all(allowed) {

@@ -35,7 +35,8 @@ fn every_string_and_list_of_ours_is_bounded() {
             missing.push(path.to_owned());
         }
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            // Types of Kubernetes itself have no bounds of their own, and none of our rules looks into them.
+            // Types of Kubernetes itself have no bounds of their own, and none of our rules looks
+            // into them.
             let embedded = [
                 "affinity",
                 "tolerations",

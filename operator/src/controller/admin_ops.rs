@@ -1,5 +1,6 @@
-//! Changes running brokers: sets keys that take effect at once, changes the members of dledger groups, and creates
-//! topics and consumer groups on brokers that need them because groups come or go.
+//! Changes running brokers: sets keys that take effect at once, changes the members of dledger
+//! groups, and creates topics and consumer groups on brokers that need them because groups come or
+//! go.
 
 use kube::ResourceExt;
 use kube::runtime::events::EventType;
@@ -20,8 +21,8 @@ fn address(observed: &ObservedCluster, pod: &str) -> Option<String> {
     Some(host_port(ip, BROKER_PORT))
 }
 
-/// Asks a leader to change the members of its group. The error is a sentence. The next reconcile sees whether the
-/// change was made.
+/// Asks a leader to change the members of its group. The error is a sentence. The next reconcile
+/// sees whether the change was made.
 pub(super) async fn change_members(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -46,8 +47,8 @@ pub(super) async fn change_members(
     Ok(())
 }
 
-/// Carries out the steps towards another number of groups. The error is a sentence. The next reconcile sees what was
-/// done.
+/// Carries out the steps towards another number of groups. The error is a sentence. The next
+/// reconcile sees what was done.
 pub(super) async fn scale(
     cluster: &RocketCluster,
     scaling: &ScalingPlan,
@@ -94,8 +95,8 @@ pub(super) async fn scale(
     })
 }
 
-/// Tells the name servers the addresses for clients outside of the Kubernetes cluster. Returns what is not there yet, as
-/// a sentence.
+/// Tells the name servers the addresses for clients outside of the Kubernetes cluster. Returns what
+/// is not there yet, as a sentence.
 pub(super) async fn publish_external_addresses(
     cluster: &ValidatedCluster,
     seen: &ClusterSnapshot,
@@ -121,7 +122,8 @@ pub(super) async fn publish_external_addresses(
     missing
 }
 
-/// Sets keys in brokers. If a broker refuses one, the others still get theirs; the refusals are returned.
+/// Sets keys in brokers. If a broker refuses one, the others still get theirs; the refusals are
+/// returned.
 pub(super) async fn configure(
     context: &ReconcileContext,
     cluster: &RocketCluster,

@@ -1,4 +1,5 @@
-//! Writes to the cluster: applies all objects, restarts one pod, and deletes objects that are no longer wanted.
+//! Writes to the cluster: applies all objects, restarts one pod, and deletes objects that are no
+//! longer wanted.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -13,8 +14,7 @@ use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use kube::core::NamespaceResourceScope;
-use kube::core::Status;
+use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
@@ -29,8 +29,9 @@ use super::snapshot::{ClusterSnapshot, OwnedObjects};
 use crate::context::{FIELD_MANAGER, ObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
-/// Applies all objects but the console's, and returns the names of the StatefulSets that changed. StatefulSets come last, because their
-/// pods need the service account, the configuration and the Services.
+/// Applies all objects but the console's, and returns the names of the StatefulSets that changed.
+/// StatefulSets come last, because their pods need the service account, the configuration and the
+/// Services.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -127,8 +128,8 @@ where
     }
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let mut applied = match api.patch(&name, &params, &Patch::Apply(object)).await {
-        // Server-side apply merges lists by key. If a user changed the number of a port, both ports would have the
-        // same name, which is invalid. A merge patch replaces the whole list.
+        // Server-side apply merges lists by key. If a user changed the number of a port, both ports
+        // would have the same name, which is invalid. A merge patch replaces the whole list.
         Err(error) if is_invalid(&error) && live.is_some() => {
             tracing::info!(namespace = cluster.namespace(), kind = K::NAME, name, %error, "replacing manual changes");
             let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
@@ -163,8 +164,8 @@ where
     Ok(is_new.then_some(name))
 }
 
-/// Changes with every change of an object except its status. Kinds without a `generation` have no status, or one that
-/// seldom changes.
+/// Changes with every change of an object except its status. Kinds without a `generation` have no
+/// status, or one that seldom changes.
 fn version(meta: &ObjectMeta) -> Option<String> {
     let Some(generation) = meta.generation else {
         return meta.resource_version.clone();
@@ -182,7 +183,8 @@ fn version(meta: &ObjectMeta) -> Option<String> {
     Some(format!("{}/{generation}/{rest:x}", meta.uid.as_deref()?))
 }
 
-/// Refuses to change an object of this name that belongs to another owner. A forced apply would take it over.
+/// Refuses to change an object of this name that belongs to another owner. A forced apply would
+/// take it over.
 async fn refuse_foreign<K: ManagedResource>(
     api: &Api<K>,
     cluster: &RocketCluster,
@@ -206,8 +208,8 @@ async fn refuse_foreign<K: ManagedResource>(
     }
 }
 
-/// Evicts or deletes a pod, if it is still the one that the plan was based on. Its StatefulSet creates it again. Returns the reason when Kubernetes
-/// refuses the eviction for now.
+/// Evicts or deletes a pod, if it is still the one that the plan was based on. Its StatefulSet
+/// creates it again. Returns the reason when Kubernetes refuses the eviction for now.
 pub(super) async fn restart(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -271,7 +273,8 @@ pub(super) async fn remove_pod(
         ..DeleteParams::default()
     };
     let removed = if restart.evict {
-        // Not `Api::evict`: kube 5.0 sends the options under a name that Kubernetes does not know, so the precondition would be ignored.
+        // Not `Api::evict`: kube 5.0 sends the options under a name that Kubernetes does not know,
+        // so the precondition would be ignored.
         let eviction = json!({
             "apiVersion": "policy/v1",
             "kind": "Eviction",
@@ -298,8 +301,8 @@ pub(super) async fn remove_pod(
     }
 }
 
-/// The reason why Kubernetes refuses an eviction. It answers 429 while a PodDisruptionBudget allows no disruption, and 500 when two budgets
-/// select the same pod.
+/// The reason why Kubernetes refuses an eviction. It answers 429 while a PodDisruptionBudget allows
+/// no disruption, and 500 when two budgets select the same pod.
 fn eviction_refused(error: &kube::Error) -> Option<String> {
     let kube::Error::Api(status) = error else {
         return None;
@@ -317,8 +320,8 @@ fn eviction_refused(error: &kube::Error) -> Option<String> {
     }
 }
 
-/// Deletes objects of this cluster that are not in the plan. Volume claims are left out: only their retention policy
-/// deletes volumes.
+/// Deletes objects of this cluster that are not in the plan. Volume claims are left out: only their
+/// retention policy deletes volumes.
 pub(super) async fn prune(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -418,8 +421,8 @@ trait ManagedResource:
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Server-side apply keeps entries that somebody else added to a list or map, even if they are harmful. This is a
-    /// merge patch that removes them, if there are any.
+    /// Server-side apply keeps entries that somebody else added to a list or map, even if they are
+    /// harmful. This is a merge patch that removes them, if there are any.
     fn foreign_fields_patch(&self, _live: &Self) -> Option<Value> {
         None
     }
@@ -469,8 +472,8 @@ impl ManagedResource for StatefulSet {
     const NAME: &'static str = "StatefulSet";
 
     fn text(&self) -> String {
-        // The claim templates of an existing StatefulSet cannot be changed. A plan repeats them with the defaults that
-        // the API server has added, which would look like a change.
+        // The claim templates of an existing StatefulSet cannot be changed. A plan repeats them
+        // with the defaults that the API server has added, which would look like a change.
         let mut set = self.clone();
         if let Some(spec) = &mut set.spec {
             spec.volume_claim_templates = None;
@@ -524,7 +527,8 @@ fn template_foreign_fields_patch(
     }))
 }
 
-/// `kubectl rollout restart` sets this annotation in the pod template. It is kept, so that the operator restarts the pods one by one.
+/// `kubectl rollout restart` sets this annotation in the pod template. It is kept, so that the
+/// operator restarts the pods one by one.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// Whether the field tree `theirs` (from `managedFields`) has a field that is in none of `ours`.
@@ -539,7 +543,8 @@ fn has_foreign_fields(theirs: &Value, ours: &[&Value]) -> bool {
         let ours: Vec<&Value> = ours.iter().filter_map(|tree| tree.get(name)).collect();
         let is_leaf = inner.as_object().is_none_or(serde_json::Map::is_empty);
         if is_leaf {
-            // "." stands for the list item or map itself, which is there as long as one of its fields is.
+            // "." stands for the list item or map itself, which is there as long as one of its
+            // fields is.
             name != "." && ours.is_empty()
         } else {
             has_foreign_fields(inner, &ours)

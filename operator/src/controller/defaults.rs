@@ -1,9 +1,10 @@
-//! Writes the number of broker groups into the spec if the user left it out. Autoscalers read it through the scale
-//! subresource, which returns an error if the field is missing. The definition cannot contain the default, because it
-//! depends on the mode.
+//! Writes the number of broker groups into the spec if the user left it out. Autoscalers read it
+//! through the scale subresource, which returns an error if the field is missing. The definition
+//! cannot contain the default, because it depends on the mode.
 //!
-//! The operator must not stay the owner of the field, because that would cause a conflict when the user sets it later
-//! with a server-side apply. So a second write removes the ownership that the first one brought.
+//! The operator must not stay the owner of the field, because that would cause a conflict when the
+//! user sets it later with a server-side apply. So a second write removes the ownership that the
+//! first one brought.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::api::{Patch, PatchParams};
@@ -15,11 +16,12 @@ use serde_json::json;
 use super::GuardedCluster;
 use crate::context::ReconcileContext;
 
-/// The field manager for defaults. Its name differs from that for the status, so that the two can be distinguished.
+/// The field manager for defaults. Its name differs from that for the status, so that the two can
+/// be distinguished.
 const MANAGER: &str = "rocketcluster-defaults";
 
-/// Writes the missing default. Only autoscalers need it, so a failure does not stop the reconcile; the next one tries
-/// again.
+/// Writes the missing default. Only autoscalers need it, so a failure does not stop the reconcile;
+/// the next one tries again.
 pub(super) async fn fill(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -34,7 +36,8 @@ pub(super) async fn fill(
         field_manager: Some(MANAGER.to_owned()),
         ..PatchParams::default()
     };
-    // A patch applies only to the version of the object that was read, so it cannot overwrite a change by the user.
+    // A patch applies only to the version of the object that was read, so it cannot overwrite a
+    // change by the user.
     let only_this =
         |version: Option<String>| json!({"uid": cluster.uid(), "resourceVersion": version});
     let owned = if cluster.spec.broker.groups.is_none() {

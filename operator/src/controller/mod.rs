@@ -1,9 +1,10 @@
-//! The controller of RocketClusters. One reconcile: dereference → validate → plan (which builds the objects) → apply →
-//! tell → restart → sweep → status.
+//! The controller of RocketClusters. One reconcile: dereference → validate → plan (which builds the
+//! objects) → apply → tell → restart → sweep → status.
 //!
-//! Each change is based only on what was just read from the cluster, and on nothing that an earlier reconcile remembered. So the process
-//! may stop after any step, and the next reconcile continues. Objects are applied before a pod restarts, and old
-//! objects are deleted last, so that their replacements exist before.
+//! Each change is based only on what was just read from the cluster, and on nothing that an earlier
+//! reconcile remembered. So the process may stop after any step, and the next reconcile continues.
+//! Objects are applied before a pod restarts, and old objects are deleted last, so that their
+//! replacements exist before.
 
 mod admin_ops;
 mod apply;
@@ -48,8 +49,8 @@ use crate::error::Error;
 
 /// Events within this time cause only one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// Time until the next reconcile of a cluster that is as requested. Watches report most changes at once, but not, for
-/// example, that a broker lost its registration.
+/// Time until the next reconcile of a cluster that is as requested. Watches report most changes at
+/// once, but not, for example, that a broker lost its registration.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until the next reconcile while a change is in progress.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
@@ -61,7 +62,8 @@ const INVALID_REQUEUE_INTERVAL: Duration = Duration::from_secs(300);
 /// A RocketCluster, or the error if it cannot be parsed.
 pub type GuardedCluster = DeserializeGuard<RocketCluster>;
 
-/// Reconciles the RocketClusters of these namespaces (all, if there are none in the list) until `shutdown`.
+/// Reconciles the RocketClusters of these namespaces (all, if there are none in the list) until
+/// `shutdown`.
 pub async fn run(
     context: Arc<ReconcileContext>,
     namespaces: &[String],
@@ -94,7 +96,8 @@ async fn controller(
     let owned = watcher::Config::default().labels(&format!("{LABEL_MANAGED_BY}={MANAGED_BY}"));
     let metrics = context.metrics.clone();
     new_controller::<GuardedCluster>(&context, namespace)
-        // The number of reconciles has no limit, because most of their time they wait for servers. See `ReconcileContext::acquire_permit`.
+        // The number of reconciles has no limit, because most of their time they wait for servers.
+        // See `ReconcileContext::acquire_permit`.
         .with_config(Config::default().debounce(DEBOUNCE))
         .watches(
             api::<PartialObjectMeta<StatefulSet>>(&context, namespace),
@@ -182,8 +185,8 @@ where
     Controller::for_stream(objects, reader)
 }
 
-/// Removes the notes of the API server about who has set which field. They need more memory than the rest of an object.
-/// What is left says whether the manager for defaults is among them.
+/// Removes the notes of the API server about who has set which field. They need more memory than
+/// the rest of an object. What is left says whether the manager for defaults is among them.
 fn strip_managed_fields(object: &mut impl Resource) {
     let fields = &mut object.meta_mut().managed_fields;
     let ours: Vec<_> = fields
@@ -209,7 +212,8 @@ where
     }
 }
 
-/// Finds the cluster of a changed object by its label, and forgets what is known of the cluster's objects.
+/// Finds the cluster of a changed object by its label, and forgets what is known of the cluster's
+/// objects.
 fn map_to_cluster<K>(
     context: &Arc<ReconcileContext>,
 ) -> impl Fn(PartialObjectMeta<K>) -> Option<ObjectRef<GuardedCluster>> + Send + Sync + 'static {
@@ -240,7 +244,8 @@ async fn reconcile_cluster(
     object: &GuardedCluster,
     context: &ReconcileContext,
 ) -> Result<Action, Error> {
-    // Kubernetes deletes the objects because of their owner references. The operator has nothing to do.
+    // Kubernetes deletes the objects because of their owner references. The operator has nothing to
+    // do.
     if object.meta().deletion_timestamp.is_some() {
         let namespace = object.namespace().unwrap_or_default();
         context
@@ -290,8 +295,8 @@ async fn reconcile_cluster(
     }
     if !plan.cluster.paused && !plan.held {
         match execute(context, cluster, &plan, &seen).await {
-            // Pods can be compared with a changed template only after Kubernetes has given it a revision. Until then
-            // the cluster does not count as up to date.
+            // Pods can be compared with a changed template only after Kubernetes has given it a
+            // revision. Until then the cluster does not count as up to date.
             Ok(done) => {
                 let first = done.changed.first();
                 plan.waiting = plan.waiting.or_else(|| {
@@ -324,8 +329,9 @@ async fn reconcile_cluster(
     Ok(Action::requeue(requeue_interval(&plan, written.as_ref())))
 }
 
-/// Reads the cluster's objects and asks its servers. If no object has changed since the last look, and the servers give
-/// no reason to change anything, the objects are not read again. Then the plan is returned, too.
+/// Reads the cluster's objects and asks its servers. If no object has changed since the last look,
+/// and the servers give no reason to change anything, the objects are not read again. Then the plan
+/// is returned, too.
 async fn observe(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -366,7 +372,8 @@ async fn observe(
     Ok((seen, None))
 }
 
-/// Whether a plan changes nothing. It may wait for pods and their servers; watches report when a pod changes.
+/// Whether a plan changes nothing. It may wait for pods and their servers; watches report when a
+/// pod changes.
 fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
         && plan.restart.is_none()
@@ -413,8 +420,8 @@ async fn execute(
     done.not_scaled = scaled.err();
     done.not_announced = admin_ops::publish_external_addresses(&plan.cluster, seen).await;
     done.refusals = admin_ops::configure(context, cluster, &plan.configure, seen).await;
-    // The plan was made before the objects were applied. If the StatefulSet has just changed, the next reconcile decides
-    // again.
+    // The plan was made before the objects were applied. If the StatefulSet has just changed, the
+    // next reconcile decides again.
     let restarts = plan
         .restart
         .iter()
@@ -432,7 +439,8 @@ async fn execute(
     done.volumes = volumes::expand(context, cluster, plan).await?;
     volumes::replace_lost(context, cluster, plan, &seen.observed).await?;
     done.changed = changed;
-    // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks for Ingresses do.
+    // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
+    // for Ingresses do.
     match apply::console(context, cluster, &plan.objects, seen).await {
         Err(error) if error.is_permanent() => done.refusals.push(RejectedChange {
             reason: "ConsoleRefused",
@@ -487,7 +495,8 @@ fn requeue_interval(
     }
 }
 
-/// After a failure, the next reconcile of this object waits longer each time. Other objects are not affected.
+/// After a failure, the next reconcile of this object waits longer each time. Other objects are not
+/// affected.
 pub fn error_policy(
     object: Arc<GuardedCluster>,
     error: &Error,
@@ -496,8 +505,8 @@ pub fn error_policy(
     retry(&context, &*object, &object.name_any(), "reconcile", error)
 }
 
-/// Plans the next reconcile after a failure. `counted` is the name under which the object's failures are counted, and
-/// `what` is for the log.
+/// Plans the next reconcile after a failure. `counted` is the name under which the object's
+/// failures are counted, and `what` is for the log.
 fn retry(
     context: &ReconcileContext,
     object: &impl ResourceExt,

@@ -1,5 +1,6 @@
-//! Finds out why Kubernetes does not create or start a pod: for example a quota, a policy, a webhook, or a volume that
-//! cannot be created or mounted. For a StatefulSet this is only in events and not in a status.
+//! Finds out why Kubernetes does not create or start a pod: for example a quota, a policy, a
+//! webhook, or a volume that cannot be created or mounted. For a StatefulSet this is only in events
+//! and not in a status.
 
 use std::collections::BTreeMap;
 
@@ -121,8 +122,8 @@ fn time(event: &Event) -> Option<Timestamp> {
     })
 }
 
-/// The newest message since the pod is missing. A message about this pod is preferred to one about another pod of its
-/// StatefulSet, which stops at the first pod that it cannot create.
+/// The newest message since the pod is missing. A message about this pod is preferred to one about
+/// another pod of its StatefulSet, which stops at the first pod that it cannot create.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
     let told = events
         .iter()

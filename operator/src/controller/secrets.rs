@@ -1,7 +1,7 @@
 //! The Secrets of a cluster with users or TLS, and the client that reaches its servers with them.
 //!
-//! A Secret that exists is used as it is, whoever made it. So nothing that happens to the status or to the operator changes
-//! a password. Only certificates that the operator made itself are renewed.
+//! A Secret that exists is used as it is, whoever made it. So nothing that happens to the status or
+//! to the operator changes a password. Only certificates that the operator made itself are renewed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -26,7 +26,8 @@ use crate::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict};
 use crate::inspect::{self, ClusterAdmin};
 
-/// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no log.
+/// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no
+/// log.
 #[derive(Clone, PartialEq, Eq)]
 struct ClientIdentity {
     /// Name and password of a user.
@@ -81,7 +82,8 @@ impl ClientCache {
     }
 }
 
-/// The way to the servers of a cluster. Makes the Secrets that are missing, and renews certificates.
+/// The way to the servers of a cluster. Makes the Secrets that are missing, and renews
+/// certificates.
 pub(super) async fn cluster_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -237,8 +239,8 @@ impl SecretReconciler<'_> {
             names::internal_secret(cluster, number),
             security::internal_username(number),
         );
-        // Running brokers know only the password with which they started. If the Secret was deleted, it gets the same
-        // one again.
+        // Running brokers know only the password with which they started. If the Secret was
+        // deleted, it gets the same one again.
         let last = self
             .context
             .clients
@@ -301,7 +303,8 @@ impl SecretReconciler<'_> {
         Ok(Some(renewed))
     }
 
-    /// The content of a Secret, which is made if it does not exist. `None`: it does not exist, and the cluster is paused.
+    /// The content of a Secret, which is made if it does not exist. `None`: it does not exist, and
+    /// the cluster is paused.
     async fn ensure(
         &self,
         name: &str,

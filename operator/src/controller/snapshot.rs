@@ -1,5 +1,5 @@
-//! Reads everything that decisions need: the cluster's objects in Kubernetes, and the reports of the processes in its
-//! pods.
+//! Reads everything that decisions need: the cluster's objects in Kubernetes, and the reports of
+//! the processes in its pods.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -58,7 +58,8 @@ pub(crate) struct ClusterSnapshot {
 /// Objects of one kind that belong to exactly this RocketCluster, by name.
 pub(super) type OwnedObjects = BTreeMap<String, ObjectMeta>;
 
-/// A pod may be without a node for this long before it counts as failing, because a new node may appear.
+/// A pod may be without a node for this long before it counts as failing, because a new node may
+/// appear.
 const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
 /// The objects of a cluster as they were read.
@@ -230,8 +231,8 @@ fn selector(cluster: &ValidatedCluster) -> ListParams {
     ))
 }
 
-/// Reads objects of the console. A new image may run with the permissions of an older chart, which had no console. That
-/// only matters to clusters that want one.
+/// Reads objects of the console. A new image may run with the permissions of an older chart, which
+/// had no console. That only matters to clusters that want one.
 async fn if_allowed<T: Default>(
     cluster: &ValidatedCluster,
     read: impl Future<Output = Result<T, Error>>,
@@ -284,8 +285,9 @@ where
         .collect())
 }
 
-/// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name that is still being
-/// deleted. Objects of an earlier one that was deleted with `--cascade=orphan` have no owner; they get this one.
+/// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name
+/// that is still being deleted. Objects of an earlier one that was deleted with `--cascade=orphan`
+/// have no owner; they get this one.
 fn is_owned(cluster: &ValidatedCluster, meta: &ObjectMeta) -> bool {
     let Some(uid) = &cluster.uid else { return true };
     let owners = meta.owner_references.as_deref().unwrap_or_default();
@@ -294,7 +296,8 @@ fn is_owned(cluster: &ValidatedCluster, meta: &ObjectMeta) -> bool {
 
 fn belongs_to(pod: &Pod, sets: &[StatefulSet]) -> bool {
     let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
-    // A StatefulSet that is made again has no pods for a moment, and then adopts those of its predecessor.
+    // A StatefulSet that is made again has no pods for a moment, and then adopts those of its
+    // predecessor.
     owners.is_empty()
         || owners.iter().any(|owner| {
             sets.iter()
@@ -377,7 +380,8 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core:
         .find(|c| c.type_ == kind)
 }
 
-/// Reasons of Kubernetes for a container that will start by itself. With any other reason somebody has to help.
+/// Reasons of Kubernetes for a container that will start by itself. With any other reason somebody
+/// has to help.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 fn failure_reason(pod: &Pod) -> Option<String> {
@@ -399,7 +403,8 @@ fn failure_reason(pod: &Pod) -> Option<String> {
             (!STARTING_REASONS.contains(&reason.as_str())).then_some((container, waiting, reason))
         });
     if let Some((container, waiting, reason)) = waiting {
-        // The last output of the process is more useful than the message of Kubernetes about its next attempt.
+        // The last output of the process is more useful than the message of Kubernetes about its
+        // next attempt.
         let said = termination_message(container).or_else(|| waiting.message.clone());
         return Some(with_message(reason, said));
     }
@@ -423,8 +428,8 @@ fn with_message(reason: String, message: Option<String>) -> String {
     }
 }
 
-/// Normally a node confirms shortly after the deadline that a pod has stopped. A lost node never does, and Kubernetes
-/// then waits for a person to confirm it.
+/// Normally a node confirms shortly after the deadline that a pod has stopped. A lost node never
+/// does, and Kubernetes then waits for a person to confirm it.
 const GONE_AFTER_SECONDS: i64 = 30;
 
 fn stuck_terminating_reason(pod: &Pod, due: &Time) -> Option<String> {
@@ -525,8 +530,8 @@ pub(super) async fn query_servers(
     }
 }
 
-/// The cluster with all existing groups and brokers, also those that the spec no longer contains. The plan may still
-/// need them.
+/// The cluster with all existing groups and brokers, also those that the spec no longer contains.
+/// The plan may still need them.
 fn with_existing_brokers(
     cluster: &ValidatedCluster,
     observed: &ObservedCluster,

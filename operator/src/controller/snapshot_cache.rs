@@ -1,7 +1,8 @@
 //! Remembers what was read last of each cluster, so that an unchanged cluster costs no requests.
 //!
-//! Watches report every change of these objects, and [`SnapshotCache::invalidate`] then forgets them. A plan that wants to change
-//! anything is never based on what is remembered here: it is made again from a new read.
+//! Watches report every change of these objects, and [`SnapshotCache::invalidate`] then forgets
+//! them. A plan that wants to change anything is never based on what is remembered here: it is made
+//! again from a new read.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After this time the objects are read again, in case a watch was interrupted when the last object of a kind was
-/// deleted.
+/// After this time the objects are read again, in case a watch was interrupted when the last object
+/// of a kind was deleted.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1_200);
 /// Limit of remembered clusters. When it is reached, all are forgotten.
 const MAX_CLUSTERS: usize = 10_000;

@@ -35,8 +35,8 @@ pub(super) async fn write_reconciled(
 ) -> Result<Option<RocketClusterStatus>, Error> {
     let status = status::status(plan, observed, cluster.status.as_ref(), &now());
     let before = cluster.status.as_ref();
-    // Each write of the status triggers another reconcile. Numbers that always change would keep the operator busy for
-    // ever.
+    // Each write of the status triggers another reconcile. Numbers that always change would keep
+    // the operator busy for ever.
     let same_but_figures = before
         .is_some_and(|b| status::without_statistics(b) == status::without_statistics(&status));
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
@@ -99,8 +99,8 @@ pub(super) async fn write_failed(
     write(context, cluster, before, &status).await
 }
 
-/// Handles an object that cannot be parsed as a RocketCluster, because an old or damaged definition accepted it. Its
-/// status cannot be parsed either.
+/// Handles an object that cannot be parsed as a RocketCluster, because an old or damaged definition
+/// accepted it. Its status cannot be parsed either.
 pub(super) async fn write_unreadable(
     context: &ReconcileContext,
     object: &GuardedCluster,

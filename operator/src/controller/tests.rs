@@ -14,8 +14,8 @@ use super::*;
 use crate::fixtures::chaos::Rng;
 use crate::fixtures::{CrashPoint, FakeKube};
 
-/// Reconciles a cluster until there is nothing left to do, as watches and requeues would. Returns the number of
-/// reconciles.
+/// Reconciles a cluster until there is nothing left to do, as watches and requeues would. Returns
+/// the number of reconciles.
 async fn converge(fake: &FakeKube, context: &Arc<ReconcileContext>, name: &str) -> usize {
     for round in 0..200 {
         let before = fake.state().writes.len();
@@ -632,7 +632,8 @@ async fn what_would_break_the_majority_is_refused_with_the_numbers() {
         message,
         "n4 of broker-0 is not removed: 2 of the 4 other members are up and caught up, and 3 are needed"
     );
-    // A rolling restart of the same group begins with these two members, and restarts none of the other three.
+    // A rolling restart of the same group begins with these two members, and restarts none of the
+    // other three.
     fake.user_applies(
         "demo",
         dledger(json!({"replicasPerGroup": 5, "config": {"flushDiskType": "SYNC_FLUSH"}})),
@@ -679,7 +680,8 @@ async fn keys_that_a_running_broker_takes_are_told_and_taken_back_without_a_rest
                 .to_owned()
         )
     );
-    // If the key is in the spec, a manual change is reverted. If it is removed from the spec, the default is set.
+    // If the key is in the spec, a manual change is reverted. If it is removed from the spec, the
+    // default is set.
     fake.state()
         .values
         .get_mut("demo-broker-0-0")
@@ -857,12 +859,12 @@ async fn failures_cost_a_growing_pause_of_their_own() {
     assert_eq!(pause("demo"), seconds(1));
 }
 
-/// Stops the operator at each write in turn, before or after the write took effect, and lets a new process continue.
-/// The result must always be the same; never may two pods of a group restart at the same time, and none of the
-/// forbidden things may happen.
+/// Stops the operator at each write in turn, before or after the write took effect, and lets a new
+/// process continue. The result must always be the same; never may two pods of a group restart at
+/// the same time, and none of the forbidden things may happen.
 ///
-/// Only every `stride`-th write is tested, with different offsets for "before" and "after". `CRASH_AT_EVERY_WRITE=1`
-/// tests all.
+/// Only every `stride`-th write is tested, with different offsets for "before" and "after".
+/// `CRASH_AT_EVERY_WRITE=1` tests all.
 async fn may_die_at_any_write(
     steps: &[Value],
     stride: usize,
@@ -994,10 +996,10 @@ async fn a_process_may_die_at_any_write_while_members_come_and_go() {
     .await;
 }
 
-/// Users change the spec at any time, the operator crashes or is replaced by another version at any time, and pods are
-/// lost while the cluster is healthy.
-/// At the end the cluster must be as requested, and nothing forbidden may have happened on the way. `SEEDS=n` tests n
-/// seeds, `SEED=n` only one.
+/// Users change the spec at any time, the operator crashes or is replaced by another version at any
+/// time, and pods are lost while the cluster is healthy. At the end the cluster must be as
+/// requested, and nothing forbidden may have happened on the way. `SEEDS=n` tests n seeds, `SEED=n`
+/// only one.
 async fn any_history_ends_as_asked(specs: &[Value]) {
     let number = |name: &str| {
         std::env::var(name)
@@ -1838,7 +1840,8 @@ fn template_size(fake: &FakeKube) -> Value {
     set["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"].clone()
 }
 
-/// The operator dies before or after each of its calls, and the volumes grow anyway. No pod restarts.
+/// The operator dies before or after each of its calls, and the volumes grow anyway. No pod
+/// restarts.
 #[tokio::test]
 async fn volumes_grow_whenever_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {

@@ -17,10 +17,12 @@ use super::status::{now, write};
 use crate::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Returns `None` if the cluster takes the update now, else the update with the reason why it waits.
+/// Returns `None` if the cluster takes the update now, else the update with the reason why it
+/// waits.
 ///
-/// Before a cluster begins, its status says so, and the others see it there. Only one replica of the operator leads, so
-/// a lock in this process is enough for two clusters not to begin at the same time.
+/// Before a cluster begins, its status says so, and the others see it there. Only one replica of
+/// the operator leads, so a lock in this process is enough for two clusters not to begin at the
+/// same time.
 pub(super) async fn try_start(
     context: &ReconcileContext,
     cluster: &RocketCluster,

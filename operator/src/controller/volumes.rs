@@ -1,8 +1,9 @@
 //! Lets volumes grow, and replaces lost ones.
 //!
-//! The claim templates of a StatefulSet cannot be changed. So the claims are changed first. When all volumes have the new
-//! size, the StatefulSet is deleted without its pods and made again. Every step can be repeated, and the size in the
-//! StatefulSet says whether something is left to do. Until then, a size that is refused can be lowered.
+//! The claim templates of a StatefulSet cannot be changed. So the claims are changed first. When
+//! all volumes have the new size, the StatefulSet is deleted without its pods and made again. Every
+//! step can be repeated, and the size in the StatefulSet says whether something is left to do.
+//! Until then, a size that is refused can be lowered.
 
 use std::time::Duration;
 
@@ -216,8 +217,8 @@ async fn recreate_stateful_set(
     Ok(())
 }
 
-/// Replaces the volume of a broker whose disk is gone, if its group has a master that is another broker. The new broker
-/// copies everything from there.
+/// Replaces the volume of a broker whose disk is gone, if its group has a master that is another
+/// broker. The new broker copies everything from there.
 pub(super) async fn replace_lost(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -287,8 +288,8 @@ pub(super) async fn replace_lost(
 
 /// Restarts a broker with an empty volume. Returns the reason when Kubernetes refuses that for now.
 ///
-/// Kubernetes keeps a deleted claim until its pod is gone. The pod has the request and goes last, so after a crash the
-/// next reconcile does the rest.
+/// Kubernetes keeps a deleted claim until its pod is gone. The pod has the request and goes last,
+/// so after a crash the next reconcile does the rest.
 pub(super) async fn rebuild(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -298,7 +299,8 @@ pub(super) async fn rebuild(
     let claims = api::<PersistentVolumeClaim>(context, cluster);
     let claim = claims.get_opt(&name).await;
     let claim = claim.during(|| format!("read {name}"))?;
-    // The pod is still the same after the claim was read, so this is its claim, and not that of its successor.
+    // The pod is still the same after the claim was read, so this is its claim, and not that of its
+    // successor.
     match apply::remove_pod(context, cluster, broker, RemovalMode::Dry).await? {
         RemovalOutcome::Done => {}
         RemovalOutcome::Replaced => return Ok(None),

@@ -10,7 +10,8 @@ use protocol::body::{DataVersion, TopicConfig};
 /// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
 const MAX_CACHE_ENTRIES: usize = 1_000;
 
-/// What was read last of each broker, with the versions of its tables. Unchanged tables are not read again.
+/// What was read last of each broker, with the versions of its tables. Unchanged tables are not
+/// read again.
 #[derive(Default)]
 pub(super) struct InventoryCache(Mutex<HashMap<String, (MetadataVersions, Arc<BrokerInventory>)>>);
 

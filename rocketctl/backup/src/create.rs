@@ -1,9 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use store::{LogExtent, ReadOnlyCommitLog};
@@ -21,13 +20,16 @@ pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// How often a backup begins again because retention deleted a file that it was about to read.
 const ATTEMPTS: usize = 10;
-/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the log.
+/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
+/// log.
 const STATE_DIRS: [&str; 2] = ["config", "timers"];
 /// This file is there while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// After this time a member of a dledger group has noted again how far its log is synced and committed.
+/// After this time a member of a dledger group has noted again how far its log is synced and
+/// committed.
 const POSITION_IS_NEW: Duration = Duration::from_millis(1_500);
-/// In the directory of a dledger log: how much of the log is contained in the files of topics, groups and users.
+/// In the directory of a dledger log: how much of the log is contained in the files of topics,
+/// groups and users.
 const TABLES: &str = "tables";
 /// The directory of this file in a backup. In the store it has the name of the member.
 pub(crate) const DLEDGER_DIR: &str = "dledger/";
@@ -50,8 +52,8 @@ pub struct BackupSource {
 pub struct BackupSummary {
     /// Time of the newest backup.
     pub time: i64,
-    /// Bytes that were uploaded. If nothing has changed since the last backup, no new one is made, and these are only
-    /// objects of it that were missing.
+    /// Bytes that were uploaded. If nothing has changed since the last backup, no new one is made,
+    /// and these are only objects of it that were missing.
     pub uploaded: u64,
     /// The saved part of the log.
     pub log: Range<u64>,
@@ -68,14 +70,16 @@ enum LogContinuity {
     With(usize),
     /// Everything that was saved is deleted here.
     Behind,
-    /// The store has only a beginning of what was saved. So it is being copied from another broker of its group.
+    /// The store has only a beginning of what was saved. So it is being copied from another broker
+    /// of its group.
     Before,
     /// They have nothing in common.
     Not,
 }
 
 impl BackupSource {
-    /// `root` is `storePathRootDir`. `commit_log` is `storePathCommitLog` or `storePathDLedgerCommitLog`, if it is set.
+    /// `root` is `storePathRootDir`. `commit_log` is `storePathCommitLog` or
+    /// `storePathDLedgerCommitLog`, if it is set.
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
         Self {
             root,
@@ -404,8 +408,8 @@ fn check_continuity(
 
 /// Reads all small files, and how much of the log can be saved.
 ///
-/// In a dledger group, the tables of topics, groups and users follow from the log. So the log must contain all of their
-/// changes, and they must be those that [`TABLES`] describes.
+/// In a dledger group, the tables of topics, groups and users follow from the log. So the log must
+/// contain all of their changes, and they must be those that [`TABLES`] describes.
 fn state(
     root: &Path,
     log: &ReadOnlyCommitLog,
@@ -422,7 +426,8 @@ fn state(
     for attempt in 1.. {
         let mut files = BTreeMap::new();
         add_files(root, &mut files)?;
-        // A member says once a second how far its log can be saved. The log must contain what the files count as done.
+        // A member says once a second how far its log can be saved. The log must contain what the
+        // files count as done.
         if log.is_dledger() && root.join(IN_USE_FILE).exists() {
             std::thread::sleep(POSITION_IS_NEW);
         }
@@ -456,9 +461,11 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
             .map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()))
             .collect::<io::Result<_>>()
             .map_err(BackupError::io("list", &path))?;
-        // The progress of the timers must not be newer than their index. Its file is called `newest`.
+        // The progress of the timers must not be newer than their index. Its file is called
+        // `newest`.
         names.sort_unstable_by_key(|name| name != "newest");
-        // `.bak` is the last content of a file, `.tmp` an unfinished one, and `synced` the progress for a power cut.
+        // `.bak` is the last content of a file, `.tmp` an unfinished one, and `synced` the progress
+        // for a power cut.
         names.retain(|name| !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced");
         for name in names.iter().filter(|name| !name.is_empty()) {
             let path = path.join(name);

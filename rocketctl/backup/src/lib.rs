@@ -1,15 +1,19 @@
-//! Backups of a broker's store in an object store, for example S3, and their restore to a point in time.
+//! Backups of a broker's store in an object store, for example S3, and their restore to a point in
+//! time.
 //!
-//! A backup reads the store's directory while the broker runs, and never writes to it. It consists of objects that are
-//! written once and never changed:
+//! A backup reads the store's directory while the broker runs, and never writes to it. It consists
+//! of objects that are written once and never changed:
 //!
-//! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups, offsets and timers
-//! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to the backup made at this time
+//! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups,
+//!   offsets and timers
+//! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to
+//!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
 //! - `conflicts/<time>`: empty; a store with another log was refused after the backup of this time
 //!
-//! The manifest is written last, so a backup is either whole or does not exist. A later backup uses the objects of the
-//! earlier ones again and adds what is new. Times are milliseconds since 1970 with 15 digits.
+//! The manifest is written last, so a backup is either whole or does not exist. A later backup uses
+//! the objects of the earlier ones again and adds what is new. Times are milliseconds since 1970
+//! with 15 digits.
 //!
 //! [`plan`] decides, as plain functions; `create`, `restore` and `prune` do the I/O.
 

@@ -7,7 +7,8 @@ use sha2::{Digest as _, Sha256};
 /// A reader refuses manifests with a higher number.
 const VERSION: u32 = 2;
 
-/// The version of a new manifest. Programs that know only the first one cannot restore a dledger group.
+/// The version of a new manifest. Programs that know only the first one cannot restore a dledger
+/// group.
 pub(crate) fn version(of_group: bool) -> u32 {
     if of_group { VERSION } else { 1 }
 }
@@ -17,8 +18,8 @@ pub(crate) fn version(of_group: bool) -> u32 {
 #[serde(rename_all = "camelCase")]
 pub struct BackupManifest {
     pub version: u32,
-    /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The files in `files` were
-    /// read after this time, and the log after them.
+    /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
+    /// files in `files` were read after this time, and the log after them.
     pub time: i64,
     /// When the first backup of this log was made, if the backups before it are those of another
     /// log; otherwise 0. Only earlier versions have saved a second log in one directory.
@@ -35,8 +36,8 @@ pub struct BackupManifest {
     pub segment_size: u64,
     /// Position in the CommitLog behind the last message.
     pub end: u64,
-    /// Checksum of the last bytes of the log, see [`crate::plan::tail`]. Shows whether a log is the continuation of this
-    /// one.
+    /// Checksum of the last bytes of the log, see [`crate::plan::tail`]. Shows whether a log is the
+    /// continuation of this one.
     pub tail: String,
     /// The CommitLog, in order and without gaps. No part is in two files.
     pub log: Vec<CommitLogPart>,

@@ -16,7 +16,8 @@ use crate::manifest::{BackupManifest, BackupObject, NamedBackup};
 
 /// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a failed request is repeated. Without credentials this is also the time until the error.
+/// How long a failed request is repeated. Without credentials this is also the time until the
+/// error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Directory of the objects that give backups a name.
@@ -32,9 +33,10 @@ pub struct BackupRepository {
 }
 
 impl BackupRepository {
-    /// `url` is `s3://bucket/directory`, `file:///directory` or a path. Region, endpoint and credentials of S3 come from the
-    /// environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL`
-    /// and the variables of web identities and containers.
+    /// `url` is `s3://bucket/directory`, `file:///directory` or a path. Region, endpoint and
+    /// credentials of S3 come from the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
+    /// `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL` and the variables of web identities
+    /// and containers.
     pub fn open(url: &str) -> Result<Self, BackupError> {
         let unknown = || BackupError::Url {
             url: url.to_owned(),
@@ -235,7 +237,8 @@ impl BackupRepository {
         }
     }
 
-    /// The names of all objects below a directory, sorted. `after` leaves out this name and all before it.
+    /// The names of all objects below a directory, sorted. `after` leaves out this name and all
+    /// before it.
     pub(crate) async fn list(
         &self,
         directory: &str,

@@ -22,18 +22,19 @@ pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     end.saturating_sub(TAIL).max(file).max(start)..end
 }
 
-/// The end of the object that contains this position. Each file of the log is divided into objects of `max_part` bytes.
+/// The end of the object that contains this position. Each file of the log is divided into objects
+/// of `max_part` bytes.
 fn object_end(position: u64, segment_size: u64, max_part: u64) -> u64 {
     let file = position - position % segment_size;
     let within = position - file;
     file + (within - within % max_part + max_part).min(segment_size)
 }
 
-/// Decides what to upload of a log that ends at `end`. Returns how many of the saved parts remain, and the ranges that
-/// follow them.
+/// Decides what to upload of a log that ends at `end`. Returns how many of the saved parts remain,
+/// and the ranges that follow them.
 ///
-/// A part at the end that is not full is uploaded again together with the new bytes, if they fill it or are more than half
-/// as long. So there are never many small parts, and a full one is final.
+/// A part at the end that is not full is uploaded again together with the new bytes, if they fill
+/// it or are more than half as long. So there are never many small parts, and a full one is final.
 pub fn new_parts(
     saved: &[CommitLogPart],
     start: u64,
@@ -63,9 +64,9 @@ pub fn new_parts(
     (keep, ranges)
 }
 
-/// Chooses the backups for a restore to a time, from the sorted times of all backups: one for topics, groups and offsets,
-/// which must not be newer than `at`, and one for the log, which must contain all messages stored until then. `None` if
-/// all backups are newer.
+/// Chooses the backups for a restore to a time, from the sorted times of all backups: one for
+/// topics, groups and offsets, which must not be newer than `at`, and one for the log, which must
+/// contain all messages stored until then. `None` if all backups are newer.
 pub fn choose(times: &[i64], at: Option<i64>) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
     let Some(at) = at else {
@@ -94,9 +95,9 @@ pub struct RestoreCandidate {
     pub time: i64,
 }
 
-/// Chooses between the backups of all brokers of a group: the one with most of the log, and then with the newest offsets.
-/// Positions in the log mean the same in all of them, except for a broker that is gone since the group began with another
-/// log.
+/// Chooses between the backups of all brokers of a group: the one with most of the log, and then
+/// with the newest offsets. Positions in the log mean the same in all of them, except for a broker
+/// that is gone since the group began with another log.
 pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
     let began = candidates.iter().map(|one| one.began).max()?;
     candidates
@@ -107,11 +108,11 @@ pub fn most_complete(candidates: &[RestoreCandidate]) -> Option<usize> {
         .map(|(at, _)| at)
 }
 
-/// The objects that no backup needs when `oldest` is the oldest one that remains, except for those that are `kept` because
-/// they have a name.
+/// The objects that no backup needs when `oldest` is the oldest one that remains, except for those
+/// that are `kept` because they have a name.
 ///
-/// An object is used by consecutive backups, beginning with the one that uploaded it. So an object of an earlier time that
-/// `oldest` does not use is not used by any later backup.
+/// An object is used by consecutive backups, beginning with the one that uploaded it. So an object
+/// of an earlier time that `oldest` does not use is not used by any later backup.
 pub fn unused<'a>(
     names: impl Iterator<Item = &'a str>,
     oldest: &BackupManifest,
@@ -128,8 +129,8 @@ pub fn unused<'a>(
     names.filter(is_unused).collect()
 }
 
-/// Adds to the rows of a JSON table those that only the newer version of the file has. Returns `None` if there are none,
-/// or if one of the files is no such table.
+/// Adds to the rows of a JSON table those that only the newer version of the file has. Returns
+/// `None` if there are none, or if one of the files is no such table.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     let mut older: serde_json::Value = serde_json::from_slice(older).ok()?;
     let mut newer: serde_json::Value = serde_json::from_slice(newer).ok()?;

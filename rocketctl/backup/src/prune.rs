@@ -10,8 +10,8 @@ pub struct PruneSummary {
     pub objects: usize,
 }
 
-/// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they use. Backups with a name
-/// remain until their own time is over.
+/// Deletes backups that no restore to `since_ms` or later needs, and the objects that only they
+/// use. Backups with a name remain until their own time is over.
 pub async fn prune(
     from: &BackupRepository,
     since_ms: i64,

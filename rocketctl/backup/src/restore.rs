@@ -19,7 +19,8 @@ const METADATA_FILES: [(&str, &str); 2] = [
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its place.
+/// This directory replaces [`STAGING_DIR`] when everything in it is complete, but not yet in its
+/// place.
 const COMPLETE: &str = "restored";
 
 /// What to restore.
@@ -111,8 +112,9 @@ async fn find(
     if log.start() <= state.end {
         return Ok((state, log));
     }
-    // The later log has nothing of this time. Either messages between the two were never saved, or all backups between
-    // them are deleted and this one remains for its name: then it is not what the user asks for.
+    // The later log has nothing of this time. Either messages between the two were never saved, or
+    // all backups between them are deleted and this one remains for its name: then it is not what
+    // the user asks for.
     for name in from.names().await? {
         if from
             .named(&name)
@@ -222,11 +224,12 @@ pub async fn verify(
     })
 }
 
-/// Restores the store of a broker into an empty directory. If it fails, no broker can start with what is there, and another
-/// call begins anew.
+/// Restores the store of a broker into an empty directory. If it fails, no broker can start with
+/// what is there, and another call begins anew.
 ///
-/// `member` is the id of a member of a new dledger group (`dLegerSelfId`), for the backup of such a group. Each member can
-/// have the store, also from different backups of the same group. The group begins when all of them are there.
+/// `member` is the id of a member of a new dledger group (`dLegerSelfId`), for the backup of such a
+/// group. Each member can have the store, also from different backups of the same group. The group
+/// begins when all of them are there.
 pub async fn restore(
     from: &BackupRepository,
     to: &Path,
@@ -251,7 +254,8 @@ pub async fn restore(
     for (path, object) in &state.files {
         let name = plan::file_name(&state, path).unwrap_or_default();
         let mut content = from.read(&name, object).await?.to_vec();
-        // Messages may belong to topics that were created after the state was saved. The log of a group has them.
+        // Messages may belong to topics that were created after the state was saved. The log of a
+        // group has them.
         if !log.dledger
             && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
             && let (Some(name), Some(object)) = (plan::file_name(&log, path), log.files.get(path))
@@ -316,7 +320,8 @@ fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
     Ok(names)
 }
 
-/// Checks that the directory is empty, except for an earlier restore that did not end. Returns the directory to restore to.
+/// Checks that the directory is empty, except for an earlier restore that did not end. Returns the
+/// directory to restore to.
 fn prepare(to: &Path) -> Result<PathBuf, BackupError> {
     fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
@@ -354,7 +359,8 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     .map_err(BackupError::io("write", path))
 }
 
-/// Writes a part of the log to its file, which gets its full length. `store::truncate_log` syncs it.
+/// Writes a part of the log to its file, which gets its full length. `store::truncate_log` syncs
+/// it.
 async fn download(
     from: &BackupRepository,
     directory: &Path,
@@ -382,7 +388,8 @@ async fn download(
     Ok(part.object.length)
 }
 
-/// Whether a broker's store is in this directory. A restore that was interrupted when everything was complete is finished.
+/// Whether a broker's store is in this directory. A restore that was interrupted when everything
+/// was complete is finished.
 pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
     let complete = directory.join(COMPLETE);
     if complete.exists() {

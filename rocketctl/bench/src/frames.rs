@@ -1,7 +1,9 @@
-//! Encodes the requests of the load generator, and reads the few parts of the responses that it needs.
+//! Encodes the requests of the load generator, and reads the few parts of the responses that it
+//! needs.
 //!
-//! There is one frame for each slot (a slot is one request in flight). Only the counter in the unique key changes with
-//! each request, and for pulls the offset. Signed requests are all made before the measurement.
+//! There is one frame for each slot (a slot is one request in flight). Only the counter in the
+//! unique key changes with each request, and for pulls the offset. Signed requests are all made
+//! before the measurement.
 
 use protocol::RemotingCommand;
 use remoting::signature::Credentials;
@@ -187,7 +189,8 @@ impl RequestTemplate {
         }
     }
 
-    /// So many different requests, signed by a user. They are sent in turns, so that signing costs nothing meanwhile.
+    /// So many different requests, signed by a user. They are sent in turns, so that signing costs
+    /// nothing meanwhile.
     pub(crate) fn signed(mut self, by: &Credentials, count: u64, now_ms: u64) -> Vec<Vec<u8>> {
         (1..=count)
             .map(|counter| {
@@ -236,7 +239,8 @@ impl RequestTemplate {
 /// Popped messages stay on lease for this time.
 const INVISIBLE_MS: u64 = 1_800_000;
 
-/// Appends an ACK_MESSAGE (200051) for each message of this response to a pop. Returns their number.
+/// Appends an ACK_MESSAGE (200051) for each message of this response to a pop. Returns their
+/// number.
 pub(crate) fn acknowledge(
     popped: &ResponseView<'_>,
     topic: &str,
@@ -277,8 +281,8 @@ pub(crate) fn acknowledge(
     messages
 }
 
-/// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns false if the response
-/// does not belong to a half message.
+/// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns
+/// false if the response does not belong to a half message.
 pub(crate) fn end_transaction(half_message: &ResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
         (half_message.field("queueOffset"), half_message.position())
@@ -317,7 +321,8 @@ pub(crate) struct ResponseView<'a> {
 }
 
 impl<'a> ResponseView<'a> {
-    /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete yet.
+    /// Takes one answer off the beginning of `bytes`, with its length; `None` if it is not complete
+    /// yet.
     pub(crate) fn take(bytes: &'a [u8]) -> anyhow::Result<Option<(Self, usize)>> {
         let Some(length) = bytes.first_chunk::<4>() else {
             return Ok(None);
@@ -418,7 +423,8 @@ mod tests {
 
     #[test]
     fn signed_requests_differ_and_a_broker_accepts_them() {
-        use protocol::{HeaderView, frame::split_frame};
+        use protocol::HeaderView;
+        use protocol::frame::split_frame;
         use remoting::signature::{SignedRequest, SigningKey};
         let user = Credentials {
             access_key: "me".to_owned(),

@@ -1,12 +1,11 @@
 //! A load generator for any RocketMQ broker.
 //!
-//! Users run it with `rocketctl bench`. The program `bench` of this crate, which is not released, uses it to compare
-//! our broker with upstream.
+//! Users run it with `rocketctl bench`. The program `bench` of this crate, which is not released,
+//! uses it to compare our broker with upstream.
 
 #![cfg(target_os = "linux")] // epoll and /proc
 
 mod frames;
-mod grpc;
 pub mod load;
 pub mod process;
 mod socket;

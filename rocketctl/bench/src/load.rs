@@ -1,8 +1,11 @@
-//! Puts load on one broker: many connections with several requests in flight, in one thread with one epoll, so that the
-//! generator itself needs little CPU time.
+//! Puts load on one broker: many connections with several requests in flight, in one thread with
+//! one epoll, so that the generator itself needs little CPU time.
 //!
-//! In a closed loop each response is followed by the next request. In an open loop requests are due at fixed times, and
-//! the latency counts from that time and not from the actual send (no coordinated omission).
+//! In a closed loop each response is followed by the next request. In an open loop requests are due
+//! at fixed times, and the latency counts from that time and not from the actual send (no
+//! coordinated omission).
+
+mod grpc;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -29,13 +32,15 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(10);
 const READ_BUFFER: usize = 256 * 1024;
 /// Identifies the events of the timer of an open loop. Connections are numbered from 0.
 const TICK: u64 = u64::MAX;
-/// Responses to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter accepted none of those that
-/// the broker looked at (PULL_RETRY_IMMEDIATELY).
+/// Responses to a pull: there is no message behind the offset (PULL_NOT_FOUND), or the filter
+/// accepted none of those that the broker looked at (PULL_RETRY_IMMEDIATELY).
 const QUEUE_END: i32 = 19;
 const NO_MATCH: i32 = 20;
-/// If an open loop sends later than due by more than this share of the measured latency, the result is invalid.
+/// If an open loop sends later than due by more than this share of the measured latency, the result
+/// is invalid.
 const MAX_LATENESS: f64 = 0.5;
-/// If the generator uses more than this share of one core, it is the bottleneck, and the result is invalid.
+/// If the generator uses more than this share of one core, it is the bottleneck, and the result is
+/// invalid.
 const CLIENT_CORE_LIMIT: f64 = 0.95;
 
 #[derive(Clone, Debug)]
@@ -50,8 +55,8 @@ pub enum WorkloadKind {
     Transactions {
         body_size: usize,
     },
-    /// Pops messages (5.x) from any queue. With `acknowledge`, each of them is acknowledged by a request of its own, as
-    /// Java's consumer does.
+    /// Pops messages (5.x) from any queue. With `acknowledge`, each of them is acknowledged by a
+    /// request of its own, as Java's consumer does.
     Pop {
         count: u32,
         acknowledge: bool,
@@ -72,8 +77,8 @@ pub struct Workload {
     pub group: String,
     /// Each message goes to the next queue. Otherwise each connection uses one queue.
     pub around: bool,
-    /// Properties that messages have besides tag and key, each as `name\u{1}value\u{2}`. In a value, [`NUMBER`] stands
-    /// for the last three digits of the message's number.
+    /// Properties that messages have besides tag and key, each as `name\u{1}value\u{2}`. In a
+    /// value, [`NUMBER`] stands for the last three digits of the message's number.
     pub properties: String,
     /// An SQL92 expression for pulls. Then all messages count that the broker has looked at.
     pub filter: Option<String>,
@@ -126,8 +131,8 @@ pub fn accepts_sends(broker: SocketAddr) -> bool {
     .is_ok_and(|report| report.messages > 0 && report.failures == 0)
 }
 
-/// Lets a pull wait at the end of each queue of a topic. The broker has accepted all of them when this returns; they wait
-/// until the connection is closed, or `wait` has passed.
+/// Lets a pull wait at the end of each queue of a topic. The broker has accepted all of them when
+/// this returns; they wait until the connection is closed, or `wait` has passed.
 pub fn waiting_pulls(
     broker: SocketAddr,
     topic: &str,
@@ -274,7 +279,7 @@ impl LoadStats {
 
 pub fn run(load: &Workload) -> Result<LoadReport> {
     if let Some(at) = load.grpc {
-        return crate::grpc::run(load, at);
+        return grpc::run(load, at);
     }
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let body = vec![
@@ -468,8 +473,8 @@ pub(crate) fn report(
     }
 }
 
-/// A timer that fires each time a request is due. Timeouts of `epoll` cannot be used, because they are whole
-/// milliseconds.
+/// A timer that fires each time a request is due. Timeouts of `epoll` cannot be used, because they
+/// are whole milliseconds.
 fn pace(poll: &OwnedFd, rate: f64) -> Result<OwnedFd> {
     let timer = timerfd_create(
         TimerfdClockId::Monotonic,
@@ -525,7 +530,8 @@ impl LoadGenerator<'_> {
         self.flush(n)
     }
 
-    /// Open loop: sends all requests that are due while there are free slots, on the connections in turns.
+    /// Open loop: sends all requests that are due while there are free slots, on the connections in
+    /// turns.
     fn send_due(&mut self, now: Instant, tally: &mut LoadStats) -> Result<()> {
         let Some(rate) = self.load.rate else {
             return Ok(());
@@ -637,7 +643,8 @@ impl LoadGenerator<'_> {
         }
     }
 
-    /// Writes what the socket accepts. If something is left, epoll reports when the socket accepts more.
+    /// Writes what the socket accepts. If something is left, epoll reports when the socket accepts
+    /// more.
     fn flush(&mut self, n: usize) -> Result<()> {
         let link = &mut self.links[n];
         let blocked = link.socket.write(&mut link.output, &mut link.written)?;

@@ -14,7 +14,8 @@ pub fn cpu_seconds(pid: u32) -> Result<f64> {
         .context("unreadable /proc stat line")
 }
 
-/// Fields 14 and 15. They are counted from the end of the command's name, which may contain spaces and brackets.
+/// Fields 14 and 15. They are counted from the end of the command's name, which may contain spaces
+/// and brackets.
 fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     let after_name = &stat[stat.rfind(')')? + 1..];
     let mut fields = after_name.split_ascii_whitespace().skip(11);
@@ -39,7 +40,8 @@ pub fn memory(pid: u32) -> Result<(u64, u64)> {
     ))
 }
 
-/// The process that listens on this address, or on its port at every address, if this user may inspect it.
+/// The process that listens on this address, or on its port at every address, if this user may
+/// inspect it.
 pub fn listener_of(at: SocketAddr) -> Option<u32> {
     let mut inodes = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -75,8 +77,8 @@ pub fn listener_of(at: SocketAddr) -> Option<u32> {
         })
 }
 
-/// The socket of a line of `/proc/net/tcp` that listens (state 0A) on this address. The kernel prints an IPv4 address
-/// as a number in the machine's byte order.
+/// The socket of a line of `/proc/net/tcp` that listens (state 0A) on this address. The kernel
+/// prints an IPv4 address as a number in the machine's byte order.
 fn listening_inode(line: &str, at: SocketAddr) -> Option<u64> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let (address, port) = fields.get(1)?.rsplit_once(':')?;

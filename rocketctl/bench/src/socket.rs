@@ -81,7 +81,8 @@ impl NonBlockingSocket {
         }
     }
 
-    /// Writes what the connection accepts of `output` from `written` on. Returns whether something is left.
+    /// Writes what the connection accepts of `output` from `written` on. Returns whether something
+    /// is left.
     pub(crate) fn write(&mut self, output: &mut Vec<u8>, written: &mut usize) -> Result<bool> {
         while *written < output.len() {
             let rest = &output[*written..];

@@ -1,8 +1,8 @@
 //! The responses of name servers and brokers, shared by all browsers.
 //!
-//! A response is asked for only when a page needs it, and not again while it is fresh. A page waits for responses only
-//! until its own time limit; the request goes on, and the next page has the response. A server that did not answer is
-//! left alone for a while, so no page waits for it twice.
+//! A response is asked for only when a page needs it, and not again while it is fresh. A page waits
+//! for responses only until its own time limit; the request goes on, and the next page has the
+//! response. A server that did not answer is left alone for a while, so no page waits for it twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::Future;
@@ -26,7 +26,8 @@ const MAX_REQUESTS: usize = 32;
 const MAX_REQUESTS_PER_SERVER: usize = 8;
 /// A server that did not answer is asked again after this time.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// A response that is older than it may be by this time is not shown while the server is asked again.
+/// A response that is older than it may be by this time is not shown while the server is asked
+/// again.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Responses that no page has used for this time are forgotten.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
@@ -40,7 +41,8 @@ const MAX_TIMED_TOPICS: usize = 8;
 /// How old a response may be on a page about one thing, and in a list.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// Time between two requests of a page that asks all brokers. With many brokers, each of them is asked less often.
+/// Time between two requests of a page that asks all brokers. With many brokers, each of them is
+/// asked less often.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// The same for what seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
@@ -342,16 +344,18 @@ pub(crate) struct ConsumeProgress {
 pub(crate) struct PendingMessageStats {
     /// Those with a delivery time, by topic; `None` if the broker has no timers.
     pub(crate) timers: Option<BTreeMap<String, i64>>,
-    /// The queues of all levels, also with messages that were delivered; `None` if no message ever had one.
+    /// The queues of all levels, also with messages that were delivered; `None` if no message ever
+    /// had one.
     pub(crate) levels: Option<TopicStatsTable>,
-    /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the configuration.
+    /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the
+    /// configuration.
     pub(crate) delays: Option<String>,
     /// Up to where the transactions of each queue are decided.
     pub(crate) transactions: Option<ConsumeStats>,
 }
 
-/// What name servers have said of each broker group last, and when. They forget a broker that is down. Its row must not disappear
-/// with it.
+/// What name servers have said of each broker group last, and when. They forget a broker that is
+/// down. Its row must not disappear with it.
 #[derive(Default)]
 struct RecentBrokerGroups(BTreeMap<String, (Instant, BrokerData)>);
 
@@ -797,7 +801,8 @@ impl CacheReader {
     }
 }
 
-/// A broker that refuses a request has nothing of this kind, unless the user has no permission to ask.
+/// A broker that refuses a request has nothing of this kind, unless the user has no permission to
+/// ask.
 fn unless_forbidden<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
     match response {
         Ok(value) => Ok(Some(value)),

@@ -72,7 +72,8 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
             .filter_map(|name| info.broker_addr_table.get(name))
         {
             for (id, address) in &data.broker_addrs {
-                // If a broker does not answer, the table has only what the name server knows about it.
+                // If a broker does not answer, the table has only what the name server knows about
+                // it.
                 let stats = admin.broker_runtime_info(address).await.unwrap_or_default();
                 let text = |key: &str| stats.get(key).cloned().unwrap_or_default();
                 let number = |key: &str| {

@@ -9,11 +9,10 @@ pub(crate) mod user;
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
-
+pub(crate) use admin::select_broker_addr;
 use admin::{AdminClient, masters};
-pub(crate) use admin::{MASTER_ID, select_broker_addr};
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use remoting::{ClientConfig, RemotingClient};
 

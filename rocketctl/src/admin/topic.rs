@@ -1,12 +1,12 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
+use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
+use protocol::constants::MASTER_ID;
 
-use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
-
-use super::{MASTER_ID, admin, masters_of, route};
+use super::{admin, masters_of, route};
 use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
@@ -163,7 +163,8 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
         }
         TopicCommand::Delete(args) => {
             let masters = masters_of(&admin, args.cluster.as_deref()).await?;
-            // The brokers come first, because a broker that still has the topic would register it again.
+            // The brokers come first, because a broker that still has the topic would register it
+            // again.
             for address in masters.values() {
                 admin.delete_topic_in_broker(address, &args.topic).await?;
             }

@@ -15,7 +15,8 @@ use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum UserCommand {
-    /// Create a user on every master of a cluster. The password comes from --password-file or from standard input
+    /// Create a user on every master of a cluster. The password comes from --password-file or from
+    /// standard input
     Create(UserCreateArgs),
     /// List users and their permissions
     List(UserListArgs),
@@ -47,7 +48,8 @@ pub(crate) struct UserCreateArgs {
     /// Topics to which the user may send; a name may end with *
     #[arg(long = "publish", value_name = "TOPIC", value_delimiter = ',')]
     publish: Vec<String>,
-    /// Topics and consumer groups with which the user may consume, topic:group; names may end with *
+    /// Topics and consumer groups with which the user may consume, topic:group; names may end
+    /// with *
     #[arg(long = "consume", value_name = "TOPIC:GROUP", value_delimiter = ',')]
     consume: Vec<String>,
     #[command(flatten)]
@@ -121,7 +123,8 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> Result<()>
     }
 }
 
-/// There is no option for the password itself, because others could read it in the list of processes.
+/// There is no option for the password itself, because others could read it in the list of
+/// processes.
 fn password(args: &UserCreateArgs) -> Result<String> {
     let text = match &args.password_file {
         Some(path) => std::fs::read_to_string(path)

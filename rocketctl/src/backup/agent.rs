@@ -1,7 +1,8 @@
-//! `backup create --every`: makes backups until it is stopped. Over HTTP it has metrics, and takes requests for backups
-//! with a name.
+//! `backup create --every`: makes backups until it is stopped. Over HTTP it has metrics, and takes
+//! requests for backups with a name.
 //!
-//! It runs beside a broker, so it never fails because of the object store, and a request never waits for a backup.
+//! It runs beside a broker, so it never fails because of the object store, and a request never
+//! waits for a backup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,12 +31,15 @@ use crate::output::time;
 
 /// With `--keep`, old backups are deleted in this interval.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// A backup with a name begins this long after the request, so that it has all messages and offsets from before. A broker
-/// syncs its log at least every 10 s (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
+/// A backup with a name begins this long after the request, so that it has all messages and offsets
+/// from before. A broker syncs its log at least every 10 s (`flushCommitLogThoroughInterval`) and
+/// saves offsets every 5 s.
 const SYNC_DELAY: Duration = Duration::from_secs(11);
-/// Pause after the first failure. It grows with each further one, up to the interval of the backups.
+/// Pause after the first failure. It grows with each further one, up to the interval of the
+/// backups.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the last backup waits for the end of the broker, which gets the signal to stop at the same time.
+/// How long the last backup waits for the end of the broker, which gets the signal to stop at the
+/// same time.
 const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Limit for the last backup. A restart of the broker waits for it.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -379,7 +383,8 @@ impl BackupAgent {
             let named = match to.named(&name).await? {
                 // An earlier process made it.
                 Some(named) if named.id == wish.id => Some(named),
-                // Whoever can send a request must not be able to take the name from a backup, which would then be deleted.
+                // Whoever can send a request must not be able to take the name from a backup, which
+                // would then be deleted.
                 Some(other) if other.keep_until.is_none_or(|until| until > now_ms()) => None,
                 _ => {
                     let until = wish.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);

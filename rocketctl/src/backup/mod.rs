@@ -10,8 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use backup::{BackupRepository, BackupSource, BackupSummary, NamedBackup, RestorePoint};
 use clap::{Args, Subcommand};
+use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp, civil::DateTime};
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use operator_core::build::names;
 use serde::Serialize;
 
@@ -89,8 +90,8 @@ pub(crate) struct BackupRestoreArgs {
     /// An empty directory, which becomes the store of a new broker (storePathRootDir)
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Restore the state of this time: 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in local time (default: the newest
-    /// backup)
+    /// Restore the state of this time: 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in local time
+    /// (default: the newest backup)
     #[arg(long, value_name = "TIME", value_parser = at)]
     at: Option<Timestamp>,
     /// Restore the backup with this name

@@ -27,7 +27,8 @@ pub(crate) struct RestorePodArgs {
     /// The broker's store
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Restore nothing if this file exists. The file `groups` beside it has the number of broker groups of the new cluster
+    /// Restore nothing if this file exists. The file `groups` beside it has the number of broker
+    /// groups of the new cluster
     #[arg(long, value_name = "FILE")]
     unless: Option<PathBuf>,
     /// The new brokers are members of dledger groups
@@ -39,8 +40,8 @@ pub(crate) struct RestorePodArgs {
     name: Option<String>,
 }
 
-/// Restores the store of the first broker of a group, whose slaves copy everything from it, or of each member of a dledger
-/// group. An existing store stays as it is.
+/// Restores the store of the first broker of a group, whose slaves copy everything from it, or of
+/// each member of a dledger group. An existing store stays as it is.
 pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
@@ -69,7 +70,8 @@ pub(super) async fn restore(args: &RestorePodArgs) -> Result<()> {
         Ok::<_, anyhow::Error>(most_complete(members, &point).await?)
     };
     let own = found(group).await?;
-    // No group begins before all of them can. Otherwise the user would have to delete what some of them have.
+    // No group begins before all of them can. Otherwise the user would have to delete what some of
+    // them have.
     for other in (0..groups(args.unless.as_deref())?).filter(|other| *other != group) {
         let why = || {
             format!(
@@ -111,8 +113,9 @@ fn broker(pod: &str) -> Option<(i32, i32)> {
     Some((names::group_of(pod)?, ordinal))
 }
 
-/// Finds the backups of all brokers of a group, by the names of their pods. There are none if the cluster did not have this
-/// group. If there is no such cluster, the error names those that are there.
+/// Finds the backups of all brokers of a group, by the names of their pods. There are none if the
+/// cluster did not have this group. If there is no such cluster, the error names those that are
+/// there.
 fn group_backups<T: Clone>(
     directories: &BTreeMap<String, T>,
     cluster: &str,

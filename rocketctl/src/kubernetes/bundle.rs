@@ -12,8 +12,8 @@ use super::Kubectl;
 /// Lines of each log.
 const LINES: &str = "--tail=5000";
 
-/// Collects the responses of kubectl in a directory and packs it. A response that kubectl refuses is left out, and its error
-/// is in the file instead.
+/// Collects the responses of kubectl in a directory and packs it. A response that kubectl refuses
+/// is left out, and its error is in the file instead.
 pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator: &str) -> Result<()> {
     let at = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S");
     let name = format!("rocket-{cluster}-{at}");

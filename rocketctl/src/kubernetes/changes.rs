@@ -1,5 +1,5 @@
-//! What a changed file would do to a running RocketCluster: which pods would restart, and what changes without a restart.
-//! It compares the objects that the operator makes of both.
+//! What a changed file would do to a running RocketCluster: which pods would restart, and what
+//! changes without a restart. It compares the objects that the operator makes of both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,6 +1,7 @@
 //! `kubectl rocket`: what a platform team needs to know and do about RocketClusters in Kubernetes.
 //!
-//! It runs `kubectl` for every request, so contexts, logins and permissions are those that the user has there.
+//! It runs `kubectl` for every request, so contexts, logins and permissions are those that the user
+//! has there.
 
 mod bundle;
 mod changes;
@@ -392,8 +393,9 @@ fn find<'a>(pods: &[&'a str], wanted: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory as _;
+
+    use super::*;
 
     #[test]
     fn the_command_line_is_sound() {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use admin::ReplicaRoleInfo;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use futures::future::join_all;
@@ -16,10 +17,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::manifest::{self, ClusterManifest};
 use super::plan::ConfiguredRole;
-use super::scale_in;
-use admin::ReplicaRoleInfo;
-
 use super::roles::broker_roles;
+use super::scale_in;
 use super::state::{
     ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, running, select,
 };
@@ -43,14 +42,16 @@ pub(crate) struct UpArgs {
     /// Return when the cluster is ready; `rocketctl down` stops it
     #[arg(short = 'd', long)]
     detach: bool,
-    /// With --detach, or if the cluster runs already: wait at most this many seconds for the cluster to be ready (default:
-    /// 60), and for consumers to read everything on broker groups that are removed (default: no limit)
+    /// With --detach, or if the cluster runs already: wait at most this many seconds for the
+    /// cluster to be ready (default: 60), and for consumers to read everything on broker groups
+    /// that are removed (default: no limit)
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
     /// Use one loopback address with different ports, as on systems that have only one
     #[arg(long)]
     single_address: bool,
-    /// Also show the cluster in a browser, on this address (default: 127.0.0.1:8090), as `console: {}` in the file does
+    /// Also show the cluster in a browser, on this address (default: 127.0.0.1:8090), as
+    /// `console: {}` in the file does
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, require_equals = true,
         default_missing_value = "127.0.0.1:8090")]
     console: Option<SocketAddr>,
@@ -207,8 +208,8 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
     console.spawn(name_servers.join(";"))
 }
 
-/// The cluster is running already: gives the supervisor the changed file, or says that nothing has changed. Broker groups
-/// that the file no longer has are emptied first.
+/// The cluster is running already: gives the supervisor the changed file, or says that nothing has
+/// changed. Broker groups that the file no longer has are emptied first.
 fn update(
     directory: &ClusterDir,
     args: &UpArgs,

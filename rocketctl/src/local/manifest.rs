@@ -1,5 +1,5 @@
-//! Reads a RocketCluster from YAML and checks it like an API server, with the CRD's schema and CEL rules, and then like
-//! the operator.
+//! Reads a RocketCluster from YAML and checks it like an API server, with the CRD's schema and CEL
+//! rules, and then like the operator.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
+use broker::BrokerSettings;
 use operator_core::api::{self, PullPolicy, RocketCluster, SecurityMode};
 use operator_core::build::ClusterObjects;
 use operator_core::validate::{OperatorDefaults, ValidatedCluster, ValidatedConsole, validate};
@@ -30,14 +31,16 @@ pub(crate) struct ClusterManifest {
     pub(crate) topics: ManifestMetadata,
     /// Secrets of the same file.
     pub(crate) secrets: SecretMap,
-    /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist nevertheless.
+    /// Problems of objects that name a cluster which is not in the file. On Kubernetes it may exist
+    /// nevertheless.
     foreign_objects: Vec<String>,
     /// Keys that the servers do not know.
     pub(crate) warnings: Vec<String>,
 }
 
 impl ClusterManifest {
-    /// Refuses objects of clusters that are not in the file. A local cluster that ignored them would delete their users.
+    /// Refuses objects of clusters that are not in the file. A local cluster that ignored them
+    /// would delete their users.
     pub(crate) fn check_owners(&self, path: &Path) -> Result<()> {
         if self.foreign_objects.is_empty() {
             Ok(())
@@ -246,8 +249,8 @@ fn items(mut document: Value) -> Vec<Value> {
     }
 }
 
-/// Removes fields without a value, which templates print. The API server does the same, because no field is nullable in
-/// the definition.
+/// Removes fields without a value, which templates print. The API server does the same, because no
+/// field is nullable in the definition.
 fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -259,12 +262,13 @@ fn strip_nulls(value: &mut Value) {
     }
 }
 
-/// Checks the keys with the broker's own parser, so that a wrong value is reported before anything starts.
+/// Checks the keys with the broker's own parser, so that a wrong value is reported before anything
+/// starts.
 fn check_broker_config(
     cluster: &ValidatedCluster,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    use broker::config::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetKeyOutcome};
+    use config::broker::{BrokerConfig, ConfigError, ConfigSource, KEYS, SetKeyOutcome};
     const PATH: &str = "spec.broker.config";
     let mut config = BrokerConfig::default();
     let source = || ConfigSource::Flag(PATH);
@@ -283,7 +287,7 @@ fn check_broker_config(
     // An IP address needs no DNS.
     config
         .set(source(), "brokerIP1", "127.0.0.1")
-        .and_then(|_| config.validate())
+        .and_then(|_| BrokerSettings::new(config))
         .map(drop)
         .map_err(|e| format!("{PATH}: {e}"))
 }
@@ -297,11 +301,11 @@ fn check_name_server_config(
     for (key, value) in &cluster.name_server.config {
         match config.set(key, value) {
             Ok(true) => {}
-            Ok(false) if namesrv::config::IGNORED_KEYS.contains(&key.as_str()) => {}
+            Ok(false) if config::namesrv::IGNORED_KEYS.contains(&key.as_str()) => {}
             Ok(false) => warnings.push(unknown_key(
                 PATH,
                 key,
-                namesrv::NamesrvConfig::KEYS.iter().copied(),
+                config::namesrv::KEYS.iter().map(|key| key.name),
             )),
             Err(e) => return Err(format!("{PATH}.{e}")),
         }
@@ -361,7 +365,8 @@ fn prefixed(path: &str, message: &str) -> String {
     }
 }
 
-/// Checks the parts of a schema that a RocketCluster uses: types, unknown and missing fields, enums, bounds.
+/// Checks the parts of a schema that a RocketCluster uses: types, unknown and missing fields,
+/// enums, bounds.
 fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<String>) {
     if value.is_null() {
         return;
@@ -695,7 +700,8 @@ mod tests {
         assert_eq!(problem(&list), "none");
     }
 
-    /// A spec in which every optional field is `null`, and likewise the fields of the named objects.
+    /// A spec in which every optional field is `null`, and likewise the fields of the named
+    /// objects.
     fn empty(schema: &Value, with_fields: &[&str]) -> Value {
         let required = schema["required"].as_array().cloned().unwrap_or_default();
         schema["properties"]

@@ -1,5 +1,5 @@
-//! Changes the members of dledger groups: asks the leader for one change at a time, until the members are those of the
-//! manifest.
+//! Changes the members of dledger groups: asks the leader for one change at a time, until the
+//! members are those of the manifest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ enum MembershipAction {
     Ask(MembershipChange),
 }
 
-/// Waits until a group has exactly the wanted members (`host:port` by id) and all of them may vote. `pods` are the
-/// running pods; `tell` is called with the reason for waiting.
+/// Waits until a group has exactly the wanted members (`host:port` by id) and all of them may vote.
+/// `pods` are the running pods; `tell` is called with the reason for waiting.
 pub(crate) async fn converge(
     pods: &[Arc<LocalPod>],
     wanted: &BTreeMap<String, String>,
@@ -52,7 +52,8 @@ pub(crate) async fn converge(
     }
 }
 
-/// The leader's address and report. If two members believe that they are leader, the one with the later term is right.
+/// The leader's address and report. If two members believe that they are leader, the one with the
+/// later term is right.
 async fn leader(admin: &AdminClient, pods: &[Arc<LocalPod>]) -> Option<(String, DLedgerStatus)> {
     let asked = pods.iter().map(async |pod| {
         let address = pod.address.to_string();
@@ -83,8 +84,8 @@ fn counts(member: &DLedgerMember) -> bool {
     member.voter && member.recently_active && member.sure
 }
 
-/// The next step towards the wanted members. A member is added only while all others are healthy, and none is removed
-/// that the group needs for its majority.
+/// The next step towards the wanted members. A member is added only while all others are healthy,
+/// and none is removed that the group needs for its majority.
 fn next_action(status: &DLedgerStatus, wanted: &BTreeMap<String, String>) -> MembershipAction {
     let members = &status.members;
     let is_wanted = |member: &&DLedgerMember| wanted.contains_key(&member.id);

@@ -1,6 +1,6 @@
-//! Addresses for pods. On Linux all of 127.0.0.0/8 is local, so each cluster gets a /24 network, and each pod an
-//! address in it with the standard ports. On systems with a single loopback address (macOS) each pod gets ports of its
-//! own.
+//! Addresses for pods. On Linux all of 127.0.0.0/8 is local, so each cluster gets a /24 network,
+//! and each pod an address in it with the standard ports. On systems with a single loopback address
+//! (macOS) each pod gets ports of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -8,9 +8,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Highest last octet of a pod's address. On a single address there are fewer pods, because the ports run out.
+/// Highest last octet of a pod's address. On a single address there are fewer pods, because the
+/// ports run out.
 const LAST_HOST: u8 = 254;
-/// Place of the first name server. Brokers begin later, so that additional name servers get places next to the first.
+/// Place of the first name server. Brokers begin later, so that additional name servers get places
+/// next to the first.
 pub(crate) const FIRST_NAME_SERVER: u8 = 1;
 pub(crate) const FIRST_BROKER: u8 = 11;
 /// Ports of a broker: clients, VIP channel port, replication, probes, elections.
@@ -90,8 +92,8 @@ pub(crate) fn has_loopback_range() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).is_ok()
 }
 
-/// Finds a network that no other cluster has and where nothing listens. With the same `seed` the networks are tried in
-/// the same order.
+/// Finds a network that no other cluster has and where nothing listens. With the same `seed` the
+/// networks are tried in the same order.
 pub(crate) fn choose(
     seed: &str,
     taken: &BTreeSet<LoopbackNetwork>,
@@ -132,7 +134,8 @@ pub(crate) fn choose(
         if let Some(network) = own {
             return Ok(network);
         }
-        // A program listens on a standard port at every address, for example a RocketMQ that runs already.
+        // A program listens on a standard port at every address, for example a RocketMQ that runs
+        // already.
     }
     let blocks = (FIRST_PORT..u16::MAX - PORTS_PER_CLUSTER).step_by(usize::from(PORTS_PER_CLUSTER));
     match blocks

@@ -1,5 +1,5 @@
-//! Turns Kubernetes objects into pods with programs, arguments, environment, files and directories, and a hosts file that
-//! replaces the cluster's DNS. No I/O.
+//! Turns Kubernetes objects into pods with programs, arguments, environment, files and directories,
+//! and a hosts file that replaces the cluster's DNS. No I/O.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -100,8 +100,8 @@ impl LocalPod {
         }
     }
 
-    /// Whether the running process can stay as it is. A change of a dledger group's members needs no restart, because
-    /// the leader is asked for it.
+    /// Whether the running process can stay as it is. A change of a dledger group's members needs
+    /// no restart, because the leader is asked for it.
     pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
         self.without_members() == other.without_members()
     }
@@ -409,7 +409,8 @@ fn make_pod(
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http.to_string());
         if pod.program == ServerKind::Broker {
-            // The VIP channel port is always two below the main port. Each pod's block of ports has room for that.
+            // The VIP channel port is always two below the main port. Each pod's block of ports has
+            // room for that.
             if let Ok((port, _)) = port_named(container, "ha", addresses, pod.place) {
                 env.insert(environment_name("haListenPort"), port.to_string());
             }
@@ -505,8 +506,8 @@ fn environment(
     env
 }
 
-/// Replaces `$(NAME)` by the variable's value, by the rule of Kubernetes: an unknown name is kept, and `$$` becomes
-/// `$`.
+/// Replaces `$(NAME)` by the variable's value, by the rule of Kubernetes: an unknown name is kept,
+/// and `$$` becomes `$`.
 fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -620,8 +621,8 @@ fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     out
 }
 
-/// Writes each Service's name with the addresses of the pods that it selects. Services have no address of their own
-/// here, and clients need none.
+/// Writes each Service's name with the addresses of the pods that it selects. Services have no
+/// address of their own here, and clients need none.
 fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
     let mut out =
         String::from("# Written by rocketctl up: it replaces the DNS of a Kubernetes cluster.\n");

@@ -1,5 +1,5 @@
-//! Runs one pod, as the kubelet does: starts its process, probes it, restarts it after a crash with growing pauses, and
-//! stops it.
+//! Runs one pod, as the kubelet does: starts its process, probes it, restarts it after a crash with
+//! growing pauses, and stops it.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};

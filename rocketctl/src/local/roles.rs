@@ -1,5 +1,5 @@
-//! The current roles of brokers: master or slave according to the name servers, leader or follower according to the
-//! members themselves, and how far each is behind.
+//! The current roles of brokers: master or slave according to the name servers, leader or follower
+//! according to the members themselves, and how far each is behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, combine};
 use futures::future::join_all;
+use protocol::constants::MASTER_ID;
 use remoting::{ClientConfig, RemotingClient};
 
 use super::plan::{LocalPod, ServerKind};
-use crate::admin::MASTER_ID;
 
 /// Limit for one answer. A broker that takes longer is shown without its report.
 const TIMEOUT: Duration = Duration::from_secs(1);

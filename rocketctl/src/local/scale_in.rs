@@ -1,8 +1,10 @@
-//! Lets broker groups go when a file asks for fewer of them, with the decisions of the operator ([`plan`]): their topics
-//! are created on the groups that stay, they take no new messages, and they go when consumers have read the rest.
+//! Lets broker groups go when a file asks for fewer of them, with the decisions of the operator
+//! ([`plan`]): their topics are created on the groups that stay, they take no new messages, and
+//! they go when consumers have read the rest.
 //!
-//! Everything is decided from what the brokers report, so the command may be stopped at any time and goes on when it is
-//! called again. Until the groups are gone, a file with the old number opens them again.
+//! Everything is decided from what the brokers report, so the command may be stopped at any time
+//! and goes on when it is called again. Until the groups are gone, a file with the old number opens
+//! them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use operator_core::plan::scaling::{BrokerBacklog, BrokerInventory, ScaleInProgre
 use operator_core::plan::{ObservedCluster, ObservedPod, ReconcilePlan, ServerReport, plan};
 use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{GroupCloseReason, ValidatedCluster};
+use protocol::constants::ORDER_TOPIC_CONFIG;
 
 use super::manifest::ClusterManifest;
 use super::roles::admin;
@@ -25,8 +28,6 @@ use crate::admin::masters_of;
 
 /// Pause between two looks at the brokers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The namespace of order topics in the name servers.
-const ORDER_TOPICS: &str = "ORDER_TOPIC_CONFIG";
 
 /// What a master reports.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +37,8 @@ struct MasterReport {
     unread: Option<BrokerBacklog>,
 }
 
-/// Waits until all groups that `wanted` does not have may go. `tell` gets each new reason for waiting.
+/// Waits until all groups that `wanted` does not have may go. `tell` gets each new reason for
+/// waiting.
 pub(super) async fn drain(
     wanted: &ValidatedCluster,
     running: &ClusterManifest,
@@ -52,7 +54,7 @@ pub(super) async fn drain(
     let (begun, mut last) = (Instant::now(), String::new());
     loop {
         let told = query_masters(&admin, wanted, state).await;
-        let lists = admin.kv_list_of(first(&state.name_servers), ORDER_TOPICS);
+        let lists = admin.kv_list_of(first(&state.name_servers), ORDER_TOPIC_CONFIG);
         let lists = lists.await.unwrap_or_default();
         let next = plan(&cluster, &observed(&cluster, &sets, state, &told, lists));
         let done = execute(&admin, &next, state).await;
@@ -214,7 +216,7 @@ async fn execute(
         admin.copy_subscription_groups(from, to, groups).await?;
     }
     for (topic, list) in &next.scaling.orders {
-        admin.put_kv(ORDER_TOPICS, topic, list).await?;
+        admin.put_kv(ORDER_TOPIC_CONFIG, topic, list).await?;
     }
     for broker in &next.configure {
         let changes = &broker.changes;

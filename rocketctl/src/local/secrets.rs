@@ -1,8 +1,9 @@
-//! The Secrets of a local cluster: a directory for each, with a file for each key, as in a pod that mounts it. Nobody else on
-//! this computer can read them.
+//! The Secrets of a local cluster: a directory for each, with a file for each key, as in a pod that
+//! mounts it. Nobody else on this computer can read them.
 //!
-//! They have the same names and the same content as those that the operator makes, and they stay until the cluster's data is
-//! deleted. One that the file of the cluster has counts before the stored one.
+//! They have the same names and the same content as those that the operator makes, and they stay
+//! until the cluster's data is deleted. One that the file of the cluster has counts before the
+//! stored one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -205,9 +206,10 @@ fn unusable(name: &str, why: &str) -> anyhow::Error {
     anyhow!("Secret {name} cannot be used: {why}")
 }
 
-/// The Secrets with which the servers of a cluster start. Makes those that are missing, and renews certificates. `given` are
-/// those of the cluster's file, `users` the names of its users by Secret, and `now` is in seconds since 1970. Without `stores`,
-/// no file changes; the same Secrets are refused.
+/// The Secrets with which the servers of a cluster start. Makes those that are missing, and renews
+/// certificates. `given` are those of the cluster's file, `users` the names of its users by Secret,
+/// and `now` is in seconds since 1970. Without `stores`, no file changes; the same Secrets are
+/// refused.
 pub(super) fn prepare(
     directory: &Path,
     cluster: &ValidatedCluster,
@@ -225,7 +227,8 @@ pub(super) fn prepare(
     store.complete(cluster, users, now)
 }
 
-/// The names of all Secrets with users: those of the objects `users`, of the first user, and of the brokers.
+/// The names of all Secrets with users: those of the objects `users`, of the first user, and of the
+/// brokers.
 pub(super) fn user_secret_names(
     cluster: &ValidatedCluster,
     users: &BTreeMap<String, String>,
@@ -240,7 +243,8 @@ pub(super) fn user_secret_names(
         .collect()
 }
 
-/// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the Secrets that still count.
+/// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the
+/// Secrets that still count.
 pub(super) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
     let stored = std::fs::read_dir(cluster.join("secrets"));
     let names: BTreeSet<String> = stored

@@ -1,8 +1,9 @@
 //! The files of a local cluster, through which its supervisor informs the other commands.
 //!
-//! The directory `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster), `addresses.json`, `state.json` (the
-//! running pods), `removal` (while a broker group is being removed), `lock` (held by the supervisor while it runs, so that a dead one is recognised), `hosts`, `logs/`,
-//! and a directory for each pod with its configuration and data.
+//! The directory `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster),
+//! `addresses.json`, `state.json` (the running pods), `removal` (while a broker group is being
+//! removed), `lock` (held by the supervisor while it runs, so that a dead one is recognised),
+//! `hosts`, `logs/`, and a directory for each pod with its configuration and data.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -17,8 +18,8 @@ use super::network::{LoopbackNetwork, PodAddresses};
 use super::plan::ConfiguredRole;
 use super::secrets::ClusterAccess;
 
-/// This variable is set for every pod's process. The process then ends with its supervisor, and `mqshutdown` does not
-/// stop it.
+/// This variable is set for every pod's process. The process then ends with its supervisor, and
+/// `mqshutdown` does not stop it.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
 
 /// This file exists while a broker group is being removed.
@@ -151,7 +152,8 @@ impl ClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// Whether the removal of a broker group has begun and is not finished. The group takes no messages.
+    /// Whether the removal of a broker group has begun and is not finished. The group takes no
+    /// messages.
     pub(crate) fn is_removal_pending(&self) -> bool {
         self.path.join(REMOVAL).exists()
     }
@@ -235,7 +237,8 @@ pub(crate) enum PodPhase {
 pub(crate) struct PodState {
     pub(crate) name: String,
     pub(crate) program: String,
-    /// The role according to the broker's file. In a dledger group only the brokers know the current one.
+    /// The role according to the broker's file. In a dledger group only the brokers know the
+    /// current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) duty: Option<ConfiguredRole>,
     pub(crate) address: String,
@@ -292,7 +295,8 @@ impl LocalClusterState {
     }
 }
 
-/// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster with users or TLS.
+/// How to reach these servers (`host:port` separated by `;`), if they belong to a running cluster
+/// with users or TLS.
 pub(crate) fn access_to(root: &DataRoot, servers: &str) -> Option<ClusterAccess> {
     let is_asked = |address: &String| servers.split(';').any(|one| one.trim() == address);
     root.clusters()

@@ -1,7 +1,8 @@
-//! The supervisor of a local cluster: it has one task for each pod, applies manifests, and stops everything in order.
+//! The supervisor of a local cluster: it has one task for each pod, applies manifests, and stops
+//! everything in order.
 //!
-//! It compares a manifest with what each pod should currently run. So a manifest may be applied twice, and a new one
-//! may arrive while the last is being applied.
+//! It compares a manifest with what each pod should currently run. So a manifest may be applied
+//! twice, and a new one may arrive while the last is being applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,17 +18,17 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::manifest::{self, ClusterManifest};
-use super::members;
 use super::network::{self, PodAddresses};
 use super::plan::{self, ConfiguredRole, LocalPlan, LocalPod, ServerKind};
 use super::pod::{DesiredPodState, supervise};
-use super::roles;
 use super::secrets::{self, ClusterAccess, SecretMap};
 use super::state::{
     ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, SupervisorLock,
 };
+use super::{members, roles};
 
-/// The state of all pods. Tasks can wait for a change, and every change is also written to `state.json`.
+/// The state of all pods. Tasks can wait for a change, and every change is also written to
+/// `state.json`.
 pub(crate) struct StatusStore {
     directory: ClusterDir,
     state: Mutex<LocalClusterState>,
@@ -90,8 +91,8 @@ pub(crate) struct Supervisor {
     _lock: SupervisorLock,
 }
 
-/// What the servers should run next. With users and certificates there are steps between one setting and the other, so
-/// that the servers reach each other at any time.
+/// What the servers should run next. With users and certificates there are steps between one
+/// setting and the other, so that the servers reach each other at any time.
 pub(crate) struct RolloutStep {
     plan: LocalPlan,
     secrets: SecretMap,
@@ -236,7 +237,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and nothing changes.
+    /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and
+    /// nothing changes.
     fn reload_manifest(&self) -> Option<(ClusterManifest, RolloutStep)> {
         let read = || -> Result<(ClusterManifest, RolloutStep)> {
             let path = self.directory.manifest();
@@ -366,7 +368,8 @@ impl Supervisor {
                 self.converge_members(plan).await;
             }
             for pod in &new {
-                // Brokers only need name servers that listen. These are ready only after brokers have registered.
+                // Brokers only need name servers that listen. These are ready only after brokers
+                // have registered.
                 self.status_store
                     .wait_for_pod(&pod.name, |p| {
                         if program == ServerKind::NameServer {
@@ -438,8 +441,8 @@ impl Supervisor {
         );
     }
 
-    /// Waits until every dledger group has the members of the plan. The group removes a member before its pod is
-    /// stopped.
+    /// Waits until every dledger group has the members of the plan. The group removes a member
+    /// before its pod is stopped.
     async fn converge_members(&self, plan: &LocalPlan) {
         let wanted: BTreeMap<&String, &LocalPod> = plan
             .pods
@@ -463,9 +466,9 @@ impl Supervisor {
         }
     }
 
-    /// Restarts pods with changed settings one at a time and waits for each. Slaves restart before their master and
-    /// followers before their leader, so that a master finds its slaves again, and a dledger group has only one change
-    /// of its leader.
+    /// Restarts pods with changed settings one at a time and waits for each. Slaves restart before
+    /// their master and followers before their leader, so that a master finds its slaves again, and
+    /// a dledger group has only one change of its leader.
     async fn roll(&mut self, pods: Vec<Arc<LocalPod>>, plan: &LocalPlan, revision: u64) {
         let mut left = Vec::new();
         for pod in pods {
@@ -522,8 +525,8 @@ impl Supervisor {
             .change(|s| s.pods.retain(|p| p.name != name));
     }
 
-    /// Stops masters first, while their slaves can still copy the last messages, and name servers last, so that brokers
-    /// can unregister. A second signal kills everything at once.
+    /// Stops masters first, while their slaves can still copy the last messages, and name servers
+    /// last, so that brokers can unregister. A second signal kills everything at once.
     async fn stop(
         mut self,
         signals: &mut SignalListener,
@@ -581,8 +584,8 @@ fn next_to_roll(left: &[Arc<LocalPod>], masters: &BTreeSet<String>) -> Option<Ar
 
 const LAST_TO_STOP: u8 = 2;
 
-/// Pods of one stage stop at the same time. The members of a dledger group are in one stage, because their leader may
-/// change at any moment.
+/// Pods of one stage stop at the same time. The members of a dledger group are in one stage,
+/// because their leader may change at any moment.
 fn shutdown_stage(pod: &LocalPod) -> u8 {
     match pod.duty {
         Some(ConfiguredRole::Master | ConfiguredRole::Elected) => 0,
@@ -626,9 +629,10 @@ impl SignalListener {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::{Ipv4Addr, SocketAddr};
     use std::time::Duration;
+
+    use super::*;
 
     fn pod(name: &str, group: &str, duty: Option<ConfiguredRole>) -> Arc<LocalPod> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));

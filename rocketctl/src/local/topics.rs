@@ -1,5 +1,6 @@
-//! Topics, consumer groups and users from the file of a local cluster. They are created or changed when the file is applied,
-//! by the same rules as on Kubernetes. Users that are no longer in the file are deleted.
+//! Topics, consumer groups and users from the file of a local cluster. They are created or changed
+//! when the file is applied, by the same rules as on Kubernetes. Users that are no longer in the
+//! file are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +42,9 @@ impl ManifestMetadata {
             .collect()
     }
 
-    /// Creates them on all masters, or changes them. The error names the first one that a broker refuses. `secrets` has the
-    /// users' passwords and the Secret `admin` of the first user, and `gone` the names of users to delete.
+    /// Creates them on all masters, or changes them. The error names the first one that a broker
+    /// refuses. `secrets` has the users' passwords and the Secret `admin` of the first user, and
+    /// `gone` the names of users to delete.
     pub(crate) async fn apply(
         &self,
         name_servers: &str,

@@ -1,7 +1,8 @@
 //! Reads YAML like `kubectl`, so that a file means the same for both.
 //!
-//! `kubectl` reads YAML 1.1 with the rules of `go.yaml.in/yaml/v2` (its function `resolve`) and sends JSON: `04` is 4,
-//! `0x1F` is 31, `4.0` is 4, `no` is false, and of two equal keys the last one counts.
+//! `kubectl` reads YAML 1.1 with the rules of `go.yaml.in/yaml/v2` (its function `resolve`) and
+//! sends JSON: `04` is 4, `0x1F` is 31, `4.0` is 4, `no` is false, and of two equal keys the last
+//! one counts.
 
 use std::collections::HashMap;
 
@@ -207,7 +208,8 @@ fn float(number: f64) -> Value {
     }
 }
 
-/// A 64-bit integer in Go's notation, including `0x1F`, `0b11`, `0o17`, and `017` as an octal number.
+/// A 64-bit integer in Go's notation, including `0x1F`, `0b11`, `0o17`, and `017` as an octal
+/// number.
 fn parse_integer(text: &str) -> Option<i128> {
     let (sign, rest) = match text.as_bytes().first()? {
         b'-' => (-1, &text[1..]),

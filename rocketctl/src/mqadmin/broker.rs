@@ -6,6 +6,7 @@ use std::time::Duration;
 use admin::consumer_lag;
 use anyhow::{Result, bail};
 use protocol::body::HARuntimeInfo;
+use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, request_code};
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ use super::java::{self, MqadminTable, TableLayout};
 use super::topic::{groups_of, is_retry_or_dlq};
 use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, flag, repeat, required, value};
 use crate::admin::consumer::stats;
-use crate::admin::{MASTER_ID, masters_of, route};
+use crate::admin::{masters_of, route};
 
 const ANY_CLUSTER: super::OptionSpec = value(
     'c',

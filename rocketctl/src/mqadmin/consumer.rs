@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use admin::consumer_lag;
 use anyhow::{Context, Result, bail};
-use protocol::LanguageCode;
 use protocol::body::{
     Connection, ConsumeStats, ConsumeType, ConsumerConnection, ConsumerRunningInfo, MessageModel,
     MessageQueue, SetMessageRequestModeRequestBody, SubscriptionGroupConfig, SubscriptionGroupList,
 };
-use protocol::version_name;
+use protocol::{LanguageCode, version_name};
 use serde_json::{Value, json};
 
 use super::java::{self, MqadminTable, TableLayout};
@@ -564,8 +563,8 @@ async fn groups(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-/// The connected consumers of a group. One broker is enough, because every consumer is connected to all brokers that
-/// have the group's retry topic.
+/// The connected consumers of a group. One broker is enough, because every consumer is connected to
+/// all brokers that have the group's retry topic.
 pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<ConsumerConnection> {
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
@@ -591,7 +590,8 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
     bail!("the consumer group {group} is offline")
 }
 
-/// The report of a consumer about itself. Any broker that the consumer is connected to can forward the request.
+/// The report of a consumer about itself. Any broker that the consumer is connected to can forward
+/// the request.
 pub(super) async fn running_info(
     call: &CommandContext,
     group: &str,
@@ -733,7 +733,8 @@ fn property<'a>(info: &'a ConsumerRunningInfo, name: &str) -> &'a str {
     info.properties.get(name).map_or("", String::as_str)
 }
 
-/// The queues that a consumer cannot continue with, one line for each (upstream: `ConsumerRunningInfo.analyzeProcessQueue`).
+/// The queues that a consumer cannot continue with, one line for each (upstream:
+/// `ConsumerRunningInfo.analyzeProcessQueue`).
 fn blocked_queues(client: &str, info: &ConsumerRunningInfo, now_ms: i64) -> Vec<String> {
     const LONG_MS: i64 = 60_000;
     if property(info, "PROP_CONSUME_TYPE") != "CONSUME_PASSIVELY" {

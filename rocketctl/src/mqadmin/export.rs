@@ -1,4 +1,5 @@
-//! Commands that write the configuration, the topics and groups, or the load of a cluster to a file.
+//! Commands that write the configuration, the topics and groups, or the load of a cluster to a
+//! file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

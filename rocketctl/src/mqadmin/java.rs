@@ -1,4 +1,5 @@
-//! The text formats of Java that Apache's tools use: `String.format`, and `toString` of some classes.
+//! The text formats of Java that Apache's tools use: `String.format`, and `toString` of some
+//! classes.
 
 use std::fmt::Write as _;
 
@@ -9,7 +10,8 @@ use jiff::tz::TimeZone;
 use protocol::body::{MessageQueue, PERM_INHERIT, PERM_READ, PERM_WRITE, TopicConfig};
 use serde_json::{Map, Value, json};
 
-/// Java's `String.format` for the conversions that the tools use, such as `%-20s`, `%04d`, `%11.2f` and `%.64s`.
+/// Java's `String.format` for the conversions that the tools use, such as `%-20s`, `%04d`, `%11.2f`
+/// and `%.64s`.
 pub(super) fn format(template: &str, cells: &[Value]) -> String {
     let mut out = String::new();
     let mut cells = cells.iter();
@@ -53,7 +55,8 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
     }
 }
 
-/// The columns of a [`MqadminTable`]: formats of the heading and of a row, and for each column its title and its name in JSON.
+/// The columns of a [`MqadminTable`]: formats of the heading and of a row, and for each column its
+/// title and its name in JSON.
 pub(super) struct TableLayout {
     pub(super) heading: &'static str,
     pub(super) row: &'static str,

@@ -197,7 +197,8 @@ fn named<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
 
-/// The state of a message for one group, and the reason if the state is unknown (upstream: `messageTrackDetail`).
+/// The state of a message for one group, and the reason if the state is unknown (upstream:
+/// `messageTrackDetail`).
 async fn track(
     call: &CommandContext,
     route: &TopicRouteData,
@@ -358,7 +359,8 @@ async fn find(
     let Some(id) = MessageId::parse(id) else {
         return Ok(None);
     };
-    // A unique id can look like an offset id with a random address, so the address must be a broker of the topic.
+    // A unique id can look like an offset id with a random address, so the address must be a broker
+    // of the topic.
     let host = id.host.to_string();
     if !route
         .broker_datas
@@ -410,7 +412,8 @@ async fn by_id(call: CommandContext) -> Result<()> {
     show(&call, &route, &found, details).await
 }
 
-/// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do not change.
+/// Sends stored messages to one consumer, which consumes them at once. The offsets of the group do
+/// not change.
 async fn consume_directly(
     call: &CommandContext,
     route: &TopicRouteData,

@@ -1,8 +1,9 @@
-//! `rocketctl mqadmin COMMAND …` has the commands of Apache's `mqadmin` with the same options. The output is the same as
-//! that of version 5.3, because scripts read it. Unlike Apache's tool it reports errors in one sentence and with an exit
-//! code.
+//! `rocketctl mqadmin COMMAND …` has the commands of Apache's `mqadmin` with the same options. The
+//! output is the same as that of version 5.3, because scripts read it. Unlike Apache's tool it
+//! reports errors in one sentence and with an exit code.
 //!
-//! Each file has a table of its commands: name, options and function. To add a command, add a row and the function.
+//! Each file has a table of its commands: name, options and function. To add a command, add a row
+//! and the function.
 
 mod accounts;
 mod broker;

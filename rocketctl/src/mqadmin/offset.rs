@@ -90,11 +90,13 @@ macro_rules! written {
     };
 }
 
-/// Older brokers reset only groups that are online. For other groups the tool calculates and commits the offsets.
+/// Older brokers reset only groups that are online. For other groups the tool calculates and
+/// commits the offsets.
 const RESET: TableLayout = written!("#resetOffset");
 const SKIPPED: TableLayout = written!("#rollbackOffset");
 
-/// Resets the offsets of a group. The flag is true if the broker did it, and false if this tool had to.
+/// Resets the offsets of a group. The flag is true if the broker did it, and false if this tool had
+/// to.
 async fn reset(
     call: &CommandContext,
     timestamp_ms: i64,

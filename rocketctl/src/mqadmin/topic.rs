@@ -6,17 +6,15 @@ use anyhow::{Context, Result, bail};
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
 };
+use protocol::constants::{MASTER_ID, ORDER_TOPIC_CONFIG};
 use serde_json::json;
 
 use super::java::{self, MqadminTable, TableLayout};
 use super::{
     BROKER, CLUSTER, CommandContext, MqadminCommand, ROUTE_OF, TOPIC, flag, required, value,
 };
-use crate::admin::{MASTER_ID, route, select_broker_addr};
+use crate::admin::{route, select_broker_addr};
 use crate::message::allocate;
-
-/// The namespace of the name servers' key-value table with the number of queues of ordered topics.
-const ORDER_CONFIG: &str = "ORDER_TOPIC_CONFIG";
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::action(
@@ -176,7 +174,11 @@ async fn update(call: CommandContext) -> Result<()> {
         let own = text(&queues);
         if call.get("brokerAddr").is_some() {
             // The entries of other brokers remain.
-            if let Some(before) = call.admin.get_kv(ORDER_CONFIG, &topic.topic_name).await? {
+            if let Some(before) = call
+                .admin
+                .get_kv(ORDER_TOPIC_CONFIG, &topic.topic_name)
+                .await?
+            {
                 for (name, number) in before.split(';').filter_map(|one| one.split_once(':')) {
                     queues.entry(name.to_owned()).or_insert(number.to_owned());
                 }
@@ -186,7 +188,7 @@ async fn update(call: CommandContext) -> Result<()> {
             say!("set cluster orderConf. isOrder=true, orderConf=[{own}]");
         }
         call.admin
-            .put_kv(ORDER_CONFIG, &topic.topic_name, &text(&queues))
+            .put_kv(ORDER_TOPIC_CONFIG, &topic.topic_name, &text(&queues))
             .await?;
     }
     if let Some(address) = call.get("brokerAddr") {
@@ -238,8 +240,8 @@ async fn update_list(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a topic from the brokers, and then from the name servers. In the other order, brokers would register the topic
-/// again.
+/// Deletes a topic from the brokers, and then from the name servers. In the other order, brokers
+/// would register the topic again.
 pub(super) async fn delete_everywhere(
     call: &CommandContext,
     cluster: &str,
@@ -528,7 +530,7 @@ async fn order(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     match call.require("method") {
         "get" => {
-            let found = call.admin.get_kv(ORDER_CONFIG, topic).await?;
+            let found = call.admin.get_kv(ORDER_TOPIC_CONFIG, topic).await?;
             let found = found.with_context(|| format!("{topic} has no orderConf"))?;
             say!("get orderConf success. topic=[{topic}], orderConf=[{found}] ");
         }
@@ -536,11 +538,11 @@ async fn order(call: CommandContext) -> Result<()> {
             let queues = call.get("orderConf").filter(|queues| !queues.is_empty());
             let queues =
                 queues.context("put needs --orderConf brokerName:queues;brokerName:queues")?;
-            call.admin.put_kv(ORDER_CONFIG, topic, queues).await?;
+            call.admin.put_kv(ORDER_TOPIC_CONFIG, topic, queues).await?;
             say!("update orderConf success. topic=[{topic}], orderConf=[{queues}]");
         }
         "delete" => {
-            call.admin.delete_kv(ORDER_CONFIG, topic).await?;
+            call.admin.delete_kv(ORDER_TOPIC_CONFIG, topic).await?;
             say!("delete orderConf success. topic=[{topic}]");
         }
         other => bail!("--method {other}: expected get, put or delete"),

@@ -42,7 +42,8 @@ pub(crate) struct Args {
     /// Clusters that are created at once, in the mode single-master
     #[arg(long, default_value_t = 0)]
     clusters: usize,
-    /// Copies of the objects of one cluster that are created without the operator: what Kubernetes alone needs
+    /// Copies of the objects of one cluster that are created without the operator: what Kubernetes
+    /// alone needs
     #[arg(long, default_value_t = 0)]
     bare: usize,
     /// Seconds for which the clusters are then left alone

@@ -1,5 +1,5 @@
-//! Nodes without a kubelet. Their pods start at once: this program gives each of them an address and reports it as
-//! ready.
+//! Nodes without a kubelet. Their pods start at once: this program gives each of them an address
+//! and reports it as ready.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,5 +1,5 @@
-//! One process that answers for the name servers and brokers of all pods. It listens on all addresses, and the address
-//! to which a request was sent says which pod is meant.
+//! One process that answers for the name servers and brokers of all pods. It listens on all
+//! addresses, and the address to which a request was sent says which pod is meant.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -127,7 +127,8 @@ impl FakeServers {
             request_code::GET_BROKER_RUNTIME_INFO => done.json_body(&KVTable {
                 table: [("brokerVersionDesc".to_owned(), "V4_9_8".to_owned())].into(),
             }),
-            // All brokers have the same topic. Before several masters restart together, the operator asks for it.
+            // All brokers have the same topic. Before several masters restart together, the
+            // operator asks for it.
             request_code::GET_ALL_TOPIC_CONFIG => done.json_body(&TopicConfigSerializeWrapper {
                 topic_config_table: [(TOPIC.to_owned(), TopicConfig::new(TOPIC, 4, 6))].into(),
                 ..TopicConfigSerializeWrapper::default()

@@ -10,8 +10,8 @@ fuzz_target!(|bytes: &[u8]| {
         command.remark = command.remark.filter(|remark| !remark.is_empty());
         let frame = command.to_frame();
         let mut again = RemotingCommand::decode(&frame[4..]).expect("what was encoded decodes");
-        // If the binary header cannot hold the values, the command is sent as JSON. The binary header has 16 bits for
-        // the version.
+        // If the binary header cannot hold the values, the command is sent as JSON. The binary
+        // header has 16 bits for the version.
         again.serialize_type = command.serialize_type;
         if i16::try_from(command.version).is_ok() {
             assert_eq!(again, command);

@@ -1,5 +1,5 @@
-//! A record that can be read is encoded to the same bytes. Exceptions: a record with the magic number for long topics
-//! but a short topic, and hosts with ports of more than 16 bits.
+//! A record that can be read is encoded to the same bytes. Exceptions: a record with the magic
+//! number for long topics but a short topic, and hosts with ports of more than 16 bits.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,8 +1,8 @@
-//! A TCP proxy that simulates network faults between two servers of a test. It delays, slows down, holds or cuts the
-//! data of each direction separately.
+//! A TCP proxy that simulates network faults between two servers of a test. It delays, slows down,
+//! holds or cuts the data of each direction separately.
 //!
-//! Held data is not lost but late, as when a cable is unplugged for a while, because TCP would send it again. A closed
-//! or cut connection ends with a reset, as after the crash of a machine.
+//! Held data is not lost but late, as when a cable is unplugged for a while, because TCP would send
+//! it again. A closed or cut connection ends with a reset, as after the crash of a machine.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
 
@@ -277,7 +277,8 @@ async fn forward_direction(
             () = sleep_until(due), if due.is_some() => {
                 let Some((_, mut bytes)) = on_the_way.pop_front() else { continue };
                 waiting -= bytes.len();
-                // These bytes are forwarded whatever the test sets meanwhile: a stream must not have a hole.
+                // These bytes are forwarded whatever the test sets meanwhile: a stream must not
+                // have a hole.
                 let torn = left.is_some_and(|left| left <= bytes.len() as u64);
                 if let Some(left) = left {
                     bytes.truncate(usize::try_from(left).unwrap_or(usize::MAX));
@@ -444,7 +445,8 @@ mod tests {
         assert!(stream.read_u8().await.is_err());
     }
 
-    /// The bytes behind the cut are lost, so nothing may follow, even if the fault is removed during the cut.
+    /// The bytes behind the cut are lost, so nothing may follow, even if the fault is removed
+    /// during the cut.
     #[tokio::test]
     async fn a_torn_stream_does_not_go_on_when_it_heals() {
         let (proxy, mut stream) = echo().await;

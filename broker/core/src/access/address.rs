@@ -1,5 +1,5 @@
-//! White lists of addresses, in the forms that upstream knows: `*`, `10.0.0.*`, `10.0.1-3.*`, `10.0.0.{1,2}`, several
-//! of them with commas, and the same for IPv6.
+//! White lists of addresses, in the forms that upstream knows: `*`, `10.0.0.*`, `10.0.1-3.*`,
+//! `10.0.0.{1,2}`, several of them with commas, and the same for IPv6.
 
 use std::net::IpAddr;
 

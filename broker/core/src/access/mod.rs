@@ -1,7 +1,7 @@
 //! Access control: who may do what with which topics and groups.
 //!
-//! [`plain`] has the accounts of upstream's `plain_acl.yml`, [`users`] the users of 5.3. What a request needs is in
-//! the broker's table of requests; the decisions here are functions over data.
+//! [`plain`] has the accounts of upstream's `plain_acl.yml`, [`users`] the users of 5.3. What a
+//! request needs is in the broker's table of requests; the decisions here are functions over data.
 
 pub mod address;
 pub mod plain;
@@ -64,8 +64,8 @@ pub enum ResourceType {
     Cluster,
 }
 
-/// A topic or group that a request names, and what the request does with it. The permission for one of the actions is
-/// enough.
+/// A topic or group that a request names, and what the request does with it. The permission for one
+/// of the actions is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclResource<'a> {
     /// Topic or group.

@@ -1,6 +1,8 @@
-//! The accounts of `plain_acl.yml` and of the files in the directory `acl` beside it (upstream `PlainPermissionManager`).
+//! The accounts of `plain_acl.yml` and of the files in the directory `acl` beside it (upstream
+//! `PlainPermissionManager`).
 //!
-//! All files are read again when one of them has changed. If one cannot be used, the previous accounts stay in force.
+//! All files are read again when one of them has changed. If one cannot be used, the previous
+//! accounts stay in force.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -169,7 +171,7 @@ impl ResourcePermissions {
     }
 }
 
-const RETRY: &str = crate::topic::RETRY_GROUP_TOPIC_PREFIX;
+const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 #[derive(Debug)]
 struct PlainAccount {
@@ -246,8 +248,8 @@ pub struct PlainAccountTable {
 }
 
 impl PlainAccountTable {
-    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it needs; both are called
-    /// only if the decision depends on them.
+    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it
+    /// needs; both are called only if the decision depends on them.
     pub fn authorize<'a>(
         &self,
         from: IpAddr,
@@ -382,7 +384,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         paths.sort();
         for path in paths {
-            // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to them.
+            // Kubernetes keeps the files of a mounted Secret in hidden directories, and links to
+            // them.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let hidden = name.starts_with('.') || name == TOOLS_ACL_FILE;
             let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
@@ -399,7 +402,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The accounts as they are written, to make users of 5.3 of them. Of several with the same name the first one counts.
+/// The accounts as they are written, to make users of 5.3 of them. Of several with the same name
+/// the first one counts.
 pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
     let seen = stamps(directory);
     // This checks all values.

@@ -1,8 +1,10 @@
-//! Users and their permissions as in 5.3 (upstream's module `auth`): what a user may do, as functions over data.
+//! Users and their permissions as in 5.3 (upstream's module `auth`): what a user may do, as
+//! functions over data.
 //!
-//! Of several entries that match a request, the most specific one decides: an exact name before a prefix, a longer
-//! prefix before a shorter one, `Topic:*` before `*`. Of two for the same resource, the one that denies decides. This is
-//! upstream's documented order; 5.3.3 sorts some entries wrongly.
+//! Of several entries that match a request, the most specific one decides: an exact name before a
+//! prefix, a longer prefix before a shorter one, `Topic:*` before `*`. Of two for the same
+//! resource, the one that denies decides. This is upstream's documented order; 5.3.3 sorts some
+//! entries wrongly.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -17,7 +19,8 @@ use super::{AccessDenied, AccessRequest, AclResource, ActionSet, ResourceType};
 
 /// Longest name and longest password.
 const MAX_TEXT_BYTES: usize = 255;
-/// Limit of all permissions of one user as JSON. A row of the table must fit into a log entry of a dledger group.
+/// Limit of all permissions of one user as JSON. A row of the table must fit into a log entry of a
+/// dledger group.
 const MAX_PERMISSIONS_BYTES: usize = 256 * 1024;
 
 /// Begins the subject of permissions.
@@ -158,7 +161,8 @@ impl User {
         }
     }
 
-    /// The user with these permissions. An entry replaces that of the same type for the same resource.
+    /// The user with these permissions. An entry replaces that of the same type for the same
+    /// resource.
     pub fn granted(&self, policies: &[PolicyInfo]) -> Result<Self, String> {
         let mut new = self.clone();
         let mut given = 0;
@@ -195,7 +199,8 @@ impl User {
         }
     }
 
-    /// The user without the entry of this type (default: custom) for this resource, or without any permission.
+    /// The user without the entry of this type (default: custom) for this resource, or without any
+    /// permission.
     pub fn revoked(&self, kind: Option<&str>, resource: Option<&str>) -> Result<Self, String> {
         let mut new = self.clone();
         match resource {
@@ -245,7 +250,8 @@ impl User {
         })
     }
 
-    /// An account of `plain_acl.yml` as a user (upstream `AuthMigrator`). Addresses that need no signature are lost.
+    /// An account of `plain_acl.yml` as a user (upstream `AuthMigrator`). Addresses that need no
+    /// signature are lost.
     pub fn migrated(account: &PlainAccessConfig) -> Result<Self, String> {
         let password = account.secret_key.as_deref().unwrap_or_default();
         let mut user = Self::administrator(&account.access_key, password);
@@ -321,7 +327,7 @@ impl User {
 }
 
 /// Groups have the names of their retry topics in some files.
-const RETRY: &str = crate::topic::RETRY_GROUP_TOPIC_PREFIX;
+const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 fn policy_type(text: Option<&str>) -> Result<&'static str, String> {
     match text.map(str::trim).filter(|text| !text.is_empty()) {

@@ -7,8 +7,8 @@ use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, 
 
 use super::ClientChannelInfo;
 
-/// Consumer groups with their members, subscriptions and models (upstream `ConsumerManager` and `ConsumerGroupInfo`).
-/// An unknown model counts as clustering.
+/// Consumer groups with their members, subscriptions and models (upstream `ConsumerManager` and
+/// `ConsumerGroupInfo`). An unknown model counts as clustering.
 #[derive(Debug, Default)]
 pub struct ConsumerManager {
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
@@ -26,7 +26,8 @@ struct ConsumerGroupState {
     consume_from_where: ConsumeFromWhere,
     subscriptions: BTreeMap<String, GroupSubscription>,
     members: HashMap<u64, ConsumerGroupMember>,
-    /// Set under the write lock when the last member has left. Whoever still has this group must look it up again.
+    /// Set under the write lock when the last member has left. Whoever still has this group must
+    /// look it up again.
     removed: bool,
 }
 
@@ -47,7 +48,8 @@ struct ConsumerGroupMember {
 /// What a heartbeat has changed in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerRegistration {
-    /// There is a new member, or another set of topics. The members must be notified, so that they rebalance (40).
+    /// There is a new member, or another set of topics. The members must be notified, so that they
+    /// rebalance (40).
     pub changed: bool,
     pub is_new_member: bool,
 }
@@ -85,7 +87,8 @@ impl ConsumerManager {
         removed
     }
 
-    /// Removes a connection from all groups. Returns the groups whose other members must be notified.
+    /// Removes a connection from all groups. Returns the groups whose other members must be
+    /// notified.
     pub fn connection_closed(&self, connection: u64) -> Vec<String> {
         let all: Vec<(Box<str>, Arc<ConsumerGroup>)> = self
             .groups
@@ -106,8 +109,8 @@ impl ConsumerManager {
         left
     }
 
-    /// Removes members whose last heartbeat was before `oldest`. Returns the groups to notify and the connections to
-    /// close.
+    /// Removes members whose last heartbeat was before `oldest`. Returns the groups to notify and
+    /// the connections to close.
     pub fn expire(&self, oldest: Duration) -> (Vec<String>, Vec<u64>) {
         let mut groups = Vec::new();
         let mut connections = BTreeSet::new();
@@ -210,8 +213,8 @@ impl ConsumerGroup {
         state.subscriptions.get(topic).map(|s| Arc::clone(&s.data))
     }
 
-    /// Whether this member's last heartbeat had this version of the subscription. The group's version may be lower, if
-    /// it comes from a member whose clock is late.
+    /// Whether this member's last heartbeat had this version of the subscription. The group's
+    /// version may be lower, if it comes from a member whose clock is late.
     pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
@@ -253,8 +256,8 @@ impl ConsumerGroup {
         self.state.read().members.contains_key(&connection)
     }
 
-    /// The client ids without duplicates. After a reconnect, a client may have two entries until its old connection is
-    /// removed.
+    /// The client ids without duplicates. After a reconnect, a client may have two entries until
+    /// its old connection is removed.
     pub fn client_ids(&self) -> Vec<Arc<str>> {
         let ids: BTreeSet<Arc<str>> = self
             .state
@@ -274,7 +277,8 @@ impl ConsumerGroup {
         members
     }
 
-    /// The newest connection of a client, for requests that the broker passes on to it (307, 309, 221).
+    /// The newest connection of a client, for requests that the broker passes on to it (307, 309,
+    /// 221).
     pub fn find(&self, client_id: &str) -> Option<ClientChannelInfo> {
         let state = self.state.read();
         state
@@ -288,7 +292,8 @@ impl ConsumerGroup {
 }
 
 impl ConsumerGroupState {
-    /// The version of this client's last subscription to the topic, on this connection or an earlier one.
+    /// The version of this client's last subscription to the topic, on this connection or an
+    /// earlier one.
     fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
         let same_client = self.members.values().filter(|member| {
             member.info.client_id == info.client_id && member.info.connection <= info.connection
@@ -297,9 +302,10 @@ impl ConsumerGroupState {
         last.versions.get(topic).copied()
     }
 
-    /// Whether a subscription replaces the group's current one. The version is the time on the client's clock. Between
-    /// two clients the higher version wins. For one client the later subscription wins, whatever its clock says. If the
-    /// client that sent the current subscription has left, the other one replaces it.
+    /// Whether a subscription replaces the group's current one. The version is the time on the
+    /// client's clock. Between two clients the higher version wins. For one client the later
+    /// subscription wins, whatever its clock says. If the client that sent the current subscription
+    /// has left, the other one replaces it.
     fn replaces(
         &self,
         info: &ClientChannelInfo,
@@ -317,8 +323,8 @@ impl ConsumerGroupState {
         }
     }
 
-    /// Upstream `ConsumerGroupInfo.updateSubscription`: newer subscriptions replace older ones ([`Self::replaces`]),
-    /// and topics that are missing in the heartbeat are removed.
+    /// Upstream `ConsumerGroupInfo.updateSubscription`: newer subscriptions replace older ones
+    /// ([`Self::replaces`]), and topics that are missing in the heartbeat are removed.
     fn update_subscriptions(
         &mut self,
         group: &str,

@@ -1,8 +1,8 @@
 //! Connected producers and consumers by group, and their connections.
 //!
-//! The two managers are tables with connection ids as keys. They never send anything: their functions return *whom to
-//! notify*, and [`ClientConnectionTable`] finds the connections for the ids. So they can be tested without a network and with any
-//! clock.
+//! The two managers are tables with connection ids as keys. They never send anything: their
+//! functions return *whom to notify*, and [`ClientConnectionTable`] finds the connections for the
+//! ids. So they can be tested without a network and with any clock.
 
 mod consumer;
 mod producer;
@@ -14,12 +14,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistration};
 use parking_lot::RwLock;
+pub use producer::ProducerManager;
 use protocol::LanguageCode;
 use remoting::Connection;
-
-pub use consumer::{ConsumerGroup, ConsumerManager, ConsumerRegistration};
-pub use producer::ProducerManager;
 pub use routes::TopicRouteCache;
 
 /// A client on one connection, as described by its last heartbeat.

@@ -57,7 +57,8 @@ impl ProducerManager {
         tables.forget_unused(connection);
     }
 
-    /// Removes clients whose last heartbeat was before `oldest`. Returns their connections, which must be closed.
+    /// Removes clients whose last heartbeat was before `oldest`. Returns their connections, which
+    /// must be closed.
     pub fn expire(&self, oldest: Duration) -> Vec<u64> {
         let mut tables = self.tables.write();
         let mut expired = Vec::new();
@@ -92,8 +93,8 @@ impl ProducerManager {
         members
     }
 
-    /// The connections of a group's members, starting with member `n`. After the last member the count continues with
-    /// the first.
+    /// The connections of a group's members, starting with member `n`. After the last member the
+    /// count continues with the first.
     pub fn connections_from(&self, group: &str, n: usize) -> Vec<u64> {
         let tables = self.tables.read();
         let Some(members) = tables.groups.get(group) else {

@@ -1,6 +1,6 @@
-//! Locks of queues for ordered consumers (LOCK_BATCH_MQ 41, UNLOCK_BATCH_MQ 42). A lock expires 60 s after its last
-//! renewal. It belongs to a client id and is kept when the client's connection closes, as in upstream's
-//! `RebalanceLockManager`.
+//! Locks of queues for ordered consumers (LOCK_BATCH_MQ 41, UNLOCK_BATCH_MQ 42). A lock expires 60
+//! s after its last renewal. It belongs to a client id and is kept when the client's connection
+//! closes, as in upstream's `RebalanceLockManager`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -30,8 +30,8 @@ impl QueueLockEntry {
 }
 
 impl RebalanceLockManager {
-    /// Locks queues that are free or expired, and renews the client's own locks. Returns the queues that the client has
-    /// locked now.
+    /// Locks queues that are free or expired, and renews the client's own locks. Returns the queues
+    /// that the client has locked now.
     pub fn try_lock_batch<'q>(
         &self,
         group: &str,

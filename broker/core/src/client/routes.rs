@@ -2,8 +2,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::AdminClient;
-use admin::EXTERNAL_ADDRESSES;
+use admin::{AdminClient, EXTERNAL_ADDRESSES};
 use parking_lot::Mutex;
 use protocol::body::TopicRouteData;
 use remoting::RemotingClient;
@@ -38,8 +37,8 @@ impl TopicRouteCache {
         }
     }
 
-    /// The brokers and queues of a topic; `None` if there is no such topic. If no name server answers, the last known route
-    /// is returned.
+    /// The brokers and queues of a topic; `None` if there is no such topic. If no name server
+    /// answers, the last known route is returned.
     pub async fn topic_route(&self, topic: &str) -> Option<Arc<TopicRouteData>> {
         let known = self.known.lock().get(topic).cloned();
         if let Some((asked, route)) = &known
@@ -68,8 +67,8 @@ impl TopicRouteCache {
         }
     }
 
-    /// The addresses that clients outside of the brokers' network use instead of those in routes. If no name server answers, the
-    /// last known ones are returned.
+    /// The addresses that clients outside of the brokers' network use instead of those in routes.
+    /// If no name server answers, the last known ones are returned.
     pub async fn external_addresses(&self) -> ExternalAddressMap {
         let known = self.outside.lock().clone();
         if let Some((asked, addresses)) = &known

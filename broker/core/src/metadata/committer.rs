@@ -1,7 +1,8 @@
 //! Decides changes of topics, consumer groups and users before the broker shows them.
 //!
-//! A broker with its own files decides alone ([`LocalFileCommitter`]). The members of a dledger group commit each change to their
-//! log (`dledger::metadata`). The tables of topics, groups and users only use the trait [`MetadataCommitter`].
+//! A broker with its own files decides alone ([`LocalFileCommitter`]). The members of a dledger
+//! group commit each change to their log (`dledger::metadata`). The tables of topics, groups and
+//! users only use the trait [`MetadataCommitter`].
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use store::PutError;
 
 use crate::access::users::User;
 use crate::config_file::ConfigFileWriter;
-use crate::topic::validate_name;
+use crate::metadata::topic::validate_name;
 
 /// Version of the encoding of [`MetadataChanges`], in its first byte.
 const VERSION: u8 = 1;
@@ -37,7 +38,8 @@ pub struct DeletedGroup {
     pub offsets: bool,
 }
 
-/// The content of one log entry: complete rows that were created or changed, and names of deleted ones.
+/// The content of one log entry: complete rows that were created or changed, and names of deleted
+/// ones.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MetadataChanges {
@@ -59,7 +61,8 @@ pub struct MetadataChanges {
     /// Deleted users.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deleted_users: Vec<String>,
-    /// From this entry on the log contains every row. Rows that a member has only from older files are then dropped.
+    /// From this entry on the log contains every row. Rows that a member has only from older files
+    /// are then dropped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub whole: bool,
 }
@@ -124,8 +127,8 @@ impl MetadataChanges {
         out
     }
 
-    /// Decodes changes; `None` if this version did not write them. Topics whose names are not valid for directories are
-    /// left out.
+    /// Decodes changes; `None` if this version did not write them. Topics whose names are not valid
+    /// for directories are left out.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&VERSION, text) = bytes.split_first()? else {
             return None;
@@ -222,14 +225,16 @@ pub type CommitFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CommitUnknown
 
 /// Decides changes of topics, groups and users, and makes them durable.
 pub trait MetadataCommitter: Send + Sync {
-    /// Whether several brokers share the tables through a log. Then every member applies committed changes itself and
-    /// deletes the data of deleted topics, and the implementation of this trait writes the files.
+    /// Whether several brokers share the tables through a log. Then every member applies committed
+    /// changes itself and deletes the data of deleted topics, and the implementation of this trait
+    /// writes the files.
     fn is_shared(&self) -> bool;
 
     /// Whether the files of the tables must be ignored at the start.
     fn starts_empty(&self) -> bool;
 
-    /// Accepts changes. The caller holds the lock of its table, and shows the changes before it releases the lock.
+    /// Accepts changes. The caller holds the lock of its table, and shows the changes before it
+    /// releases the lock.
     fn propose(&self, changes: MetadataChanges) -> Result<(), MetadataCommitError>;
 
     /// The current point in time, for [`MetadataCommitter::wait_committed`].
@@ -238,7 +243,8 @@ pub trait MetadataCommitter: Send + Sync {
     /// Whether all changes so far are durable, and no outcome has become unknown since then.
     fn is_committed(&self, since: MetadataVersion) -> bool;
 
-    /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown since then.
+    /// Waits until all changes so far are durable. Fails if the outcome of one has become unknown
+    /// since then.
     fn wait_committed(&self, since: MetadataVersion) -> CommitFuture<'_>;
 }
 
@@ -273,8 +279,8 @@ impl MetadataCommitter for LocalFileCommitter {
         self.0.is_idle()
     }
 
-    /// If a file cannot be written, the response is delayed only for a short time. The saver logs the error and tries
-    /// again.
+    /// If a file cannot be written, the response is delayed only for a short time. The saver logs
+    /// the error and tries again.
     fn wait_committed(&self, _since: MetadataVersion) -> CommitFuture<'_> {
         Box::pin(async {
             if !self.0.is_idle() {

@@ -1,4 +1,5 @@
-//! Combines offsets of a master and its slaves. These are functions over tables, without I/O and locks.
+//! Combines offsets of a master and its slaves. These are functions over tables, without I/O and
+//! locks.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +16,12 @@ pub const NO_OFFSET: i64 = -1;
 
 /// The offsets that a slave keeps for one group on one topic.
 ///
-/// `own` has the queues whose offset was committed to this slave, with the master's offset at that time. The slave
-/// keeps such an offset until the master has it, or until somebody resets or deletes it there. For all other queues the
-/// master's offset is copied when it has changed since the last response (`seen`), even if it is lower now. In the first
-/// answer after the master was away, changes cannot be seen. Then the higher offset is kept, because a killed master
-/// may have lost the offsets of its last seconds.
+/// `own` has the queues whose offset was committed to this slave, with the master's offset at that
+/// time. The slave keeps such an offset until the master has it, or until somebody resets or
+/// deletes it there. For all other queues the master's offset is copied when it has changed since
+/// the last response (`seen`), even if it is lower now. In the first answer after the master was
+/// away, changes cannot be seen. Then the higher offset is kept, because a killed master may have
+/// lost the offsets of its last seconds.
 pub fn offsets(
     local: &OffsetsByQueue,
     own: &mut OffsetsByQueue,
@@ -52,9 +54,10 @@ pub fn offsets(
     kept
 }
 
-/// Chooses between an offset that was committed to a slave and the master's. `base` is the master's offset that the
-/// slave knew at that time. If the master's offset has changed since, the group has also read there, and the higher one
-/// is right. Otherwise the slave's is right, even if it is lower.
+/// Chooses between an offset that was committed to a slave and the master's. `base` is the master's
+/// offset that the slave knew at that time. If the master's offset has changed since, the group has
+/// also read there, and the higher one is right. Otherwise the slave's is right, even if it is
+/// lower.
 fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
     match master {
         Some(master) if master > base => master.max(offset),
@@ -62,13 +65,13 @@ fn committed(offset: i64, base: i64, master: Option<i64>) -> i64 {
     }
 }
 
-/// The offsets with which a returning master continues, computed from its own table, the version of that table, and the
-/// tables of its slaves.
+/// The offsets with which a returning master continues, computed from its own table, the version of
+/// that table, and the tables of its slaves.
 ///
-/// Offsets that were committed to a slave meanwhile are kept. All others are copies of this master's own table, and the
-/// newer version is right, even if offsets are lower. Several commits share a version, so with equal versions the
-/// higher offset is right. A stock slave does not report which offsets were committed to it, so its higher offsets are
-/// kept.
+/// Offsets that were committed to a slave meanwhile are kept. All others are copies of this
+/// master's own table, and the newer version is right, even if offsets are lower. Several commits
+/// share a version, so with equal versions the higher offset is right. A stock slave does not
+/// report which offsets were committed to it, so its higher offsets are kept.
 pub fn returning_master_offsets(
     own: &mut OffsetTable,
     version: i64,
@@ -146,14 +149,15 @@ mod tests {
         );
     }
 
-    /// Each row is one queue. Inputs: the slave's offset, the master's offset when the slave's was committed, and the
-    /// master's last and current response. Results: the offset to keep, and whether it must still be sent to the master.
+    /// Each row is one queue. Inputs: the slave's offset, the master's offset when the slave's was
+    /// committed, and the master's last and current response. Results: the offset to keep, and
+    /// whether it must still be sent to the master.
     #[test]
     fn what_was_committed_here_stays_until_the_master_has_it() {
         let none = None::<i64>;
         for (here, base, seen, told, kept, open) in [
-            // The master cannot be reached, or its offset has not changed. The slave's offset is kept, even if it is
-            // lower than the master's.
+            // The master cannot be reached, or its offset has not changed. The slave's offset is
+            // kept, even if it is lower than the master's.
             (50, 10, None, Some(10), Some(50), true),
             (5, 10, None, Some(10), Some(5), true),
             (50, 10, Some(Some(10)), Some(10), Some(50), true),
@@ -205,8 +209,8 @@ mod tests {
         };
         let none = None::<i64>;
         for (own, slaves, offset) in [
-            // Committed to a slave meanwhile: a higher offset, a lower one, and one of a group that the master does not
-            // know.
+            // Committed to a slave meanwhile: a higher offset, a lower one, and one of a group that
+            // the master does not know.
             (Some(10), vec![slave(3, 50, Some(10))], Some(50)),
             (Some(8), vec![slave(3, 5, Some(10))], Some(5)),
             (none, vec![slave(3, 50, Some(NO_OFFSET))], Some(50)),
@@ -223,7 +227,8 @@ mod tests {
                 vec![slave(3, 50, Some(10)), slave(3, 60, Some(10))],
                 Some(60),
             ),
-            // Copies of the master's own table: the newer one is right, and with equal versions the higher offset.
+            // Copies of the master's own table: the newer one is right, and with equal versions the
+            // higher offset.
             (Some(10), vec![slave(4, 2, None)], Some(2)),
             (Some(10), vec![slave(3, 12, None)], Some(12)),
             (Some(2), vec![slave(2, 10, None)], Some(2)),

@@ -1,7 +1,7 @@
-//! Topics, consumer groups, offsets and users, their files in `config`, and the decision about their changes.
+//! Topics, consumer groups, offsets and users, their files in `config`, and the decision about
+//! their changes.
 
 pub mod committer;
-pub mod config_file;
 pub mod merge;
 pub mod offset;
 pub mod request_mode;

@@ -1,5 +1,5 @@
-//! Which groups consume a topic with pulls and which with pops (5.x), stored in `config/messageRequestMode.json`. Slaves
-//! copy the table (402).
+//! Which groups consume a topic with pulls and which with pops (5.x), stored in
+//! `config/messageRequestMode.json`. Slaves copy the table (402).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use protocol::body::{MessageRequestModeSerializeWrapper, SetMessageRequestModeRequestBody};
 
-use crate::config_file::{self, ConfigFileWriter};
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
 
 #[derive(Debug)]
 pub struct MessageRequestModeManager {

@@ -1,8 +1,9 @@
-//! The users of 5.3 and their permissions, stored in `config/users.json`. Slaves copy them from their master, and in a
-//! dledger group they are in the log, like topics and groups. (Upstream keeps them in RocksDB, on each broker for
-//! itself.)
+//! The users of 5.3 and their permissions, stored in `config/users.json`. Slaves copy them from
+//! their master, and in a dledger group they are in the log, like topics and groups. (Upstream
+//! keeps them in RocksDB, on each broker for itself.)
 //!
-//! The super users in the configuration of a broker always exist there, unless the table has a row with their name.
+//! The super users in the configuration of a broker always exist there, unless the table has a row
+//! with their name.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -18,9 +19,12 @@ use store::Clock;
 
 use crate::access::users::{CompiledUser, User};
 use crate::access::{AccessDenied, AccessRequest, DenialCounters};
-use crate::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter, json_size};
-use crate::config::AuthSettings;
-use crate::config_file::{self, ConfigFileWriter};
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
+use crate::metadata::committer::{
+    MetadataChanges, MetadataCommitError, MetadataCommitter, json_size,
+};
+use crate::node::settings::AuthSettings;
 
 /// The content of the file, and of the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -139,8 +143,8 @@ impl UserManager {
         Ok(manager)
     }
 
-    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it needs; both are called
-    /// only if the decision depends on them.
+    /// Decides about a request. `is_signed` checks its signature, and `wanted` finds out what it
+    /// needs; both are called only if the decision depends on them.
     pub fn authorize<'a>(
         &self,
         request: i32,
@@ -208,8 +212,8 @@ impl UserManager {
         table.users()
     }
 
-    /// Changes a user. `make` gets the current row and returns the new one, or `None` to delete the user. If both are
-    /// equal, nothing happens.
+    /// Changes a user. `make` gets the current row and returns the new one, or `None` to delete the
+    /// user. If both are equal, nothing happens.
     pub fn change(
         &self,
         name: &str,
@@ -283,7 +287,8 @@ impl UserManager {
         self.changed(table);
     }
 
-    /// Replaces the table by the users that `shown` returns. It is called under the lock of the table.
+    /// Replaces the table by the users that `shown` returns. It is called under the lock of the
+    /// table.
     pub fn restore(&self, shown: impl FnOnce() -> Vec<User>) {
         let _one = self.changing.lock();
         let version = self.data_version();
@@ -305,7 +310,8 @@ impl UserManager {
         self.table.load().data_version
     }
 
-    /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last name if there are more.
+    /// Users whose names follow after this one, up to about `limit` bytes. Also returns the last
+    /// name if there are more.
     pub fn page_after(&self, after: &str, limit: u64) -> (UserTable, Option<String>) {
         let table = self.table.load();
         let mut part = UserTable {
@@ -336,7 +342,8 @@ impl UserManager {
         }
     }
 
-    /// Copies users back from a slave, by the same rule as [`crate::topic::TopicConfigManager::recover_from_slave`].
+    /// Copies users back from a slave, by the same rule as
+    /// [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
     pub fn recover_from_slave(&self, slave: UserTable, whole: bool) {
         let _one = self.changing.lock();
         let mut table = CompiledUserTable::clone(&self.table.load());
@@ -378,7 +385,7 @@ mod tests {
     use protocol::body::UserInfo;
 
     use super::*;
-    use crate::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalFileCommitter;
 
     fn open(directory: &std::path::Path, saver: &Arc<ConfigFileWriter>) -> UserManager {
         let settings = AuthSettings {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use remoting::metrics::RequestCounter;
 
-/// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values. They include the
-/// bounds of upstream's classes (request 28, `putMessageDistributeTime`).
+/// Upper bounds of the latency histogram in microseconds; one more bucket has all higher values.
+/// They include the bounds of upstream's classes (request 28, `putMessageDistributeTime`).
 const LATENCY_BOUNDS_US: [u64; 19] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000, 2_000_000, 3_000_000, 4_000_000, 5_000_000, 10_000_000,
@@ -65,7 +65,8 @@ impl LatencyHistogram {
         self.max_ms() as f64
     }
 
-    /// Upper bounds in seconds with the number of values up to each and above the one before, and the sum in seconds.
+    /// Upper bounds in seconds with the number of values up to each and above the one before, and
+    /// the sum in seconds.
     pub fn buckets(&self) -> (Vec<(f64, u64)>, f64) {
         let bounds = LATENCY_BOUNDS_US.iter().map(|us| *us as f64 / 1e6);
         let counts = self.buckets.iter().map(|n| n.load(Ordering::Relaxed));

@@ -1,9 +1,9 @@
 //! The broker itself: its settings, role and statistics, and its handle for registrations.
 
-pub mod config;
 pub mod metrics;
 pub mod registrar;
 pub mod role;
+pub mod settings;
 pub mod stats;
 pub mod store_config;
 
@@ -13,19 +13,20 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use config::broker::BrokerConfig;
 use parking_lot::Mutex;
 use protocol::body::DataVersion;
 use remoting::{ClientConfig, RemotingClient, TlsContext};
 use store::Clock;
 use tokio::sync::Notify;
 
-use self::config::{BrokerConfig, BrokerSettings};
 use self::metrics::BrokerMetrics;
 use self::registrar::Registrar;
 use self::role::{ReplicaRole, RoleState, RoleWatch};
 use self::stats::BrokerStatsManager;
 use crate::access::plain::PlainAcl;
-use crate::metadata::config_file;
+use crate::config_file;
+use crate::node::settings::BrokerSettings;
 
 /// Used if the machine does not report its memory.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
@@ -68,9 +69,11 @@ pub struct BrokerNode {
     pub booted: Duration,
     config: ArcSwap<BrokerConfig>,
     config_version: Mutex<DataVersion>,
-    /// Why a master does not serve yet. It is set while the master asks its slaves for what it may have lost.
+    /// Why a master does not serve yet. It is set while the master asks its slaves for what it may
+    /// have lost.
     unsettled: Mutex<Option<String>>,
-    /// Set when a master has asked its slaves. They may connect then, although the master is not registered yet.
+    /// Set when a master has asked its slaves. They may connect then, although the master is not
+    /// registered yet.
     may_be_followed: AtomicBool,
     store_host: SocketAddr,
     address: String,
@@ -189,7 +192,8 @@ impl BrokerNode {
         *self.config_version.lock()
     }
 
-    /// Writes values into the file with which the broker was started. The text of an error is for the user. Blocks.
+    /// Writes values into the file with which the broker was started. The text of an error is for
+    /// the user. Blocks.
     pub fn write_config<'a>(
         &self,
         changes: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -199,7 +203,7 @@ impl BrokerNode {
         };
         let _one_writer = self.config_version.lock();
         let text = std::fs::read(path).map_err(|e| e.to_string())?;
-        let merged = config::merge_file(&text, changes).map_err(|e| e.to_string())?;
+        let merged = config::broker::merge_file(&text, changes).map_err(|e| e.to_string())?;
         config_file::write(path, &merged).map_err(|e| e.to_string())
     }
 
@@ -279,7 +283,8 @@ impl BrokerNode {
         self.added_properties.load()
     }
 
-    /// Size of the newest part of the log that counts as "in memory" (`accessMessageInMemoryMaxRatio`).
+    /// Size of the newest part of the log that counts as "in memory"
+    /// (`accessMessageInMemoryMaxRatio`).
     pub fn in_memory_bytes(&self) -> u64 {
         let ratio =
             u64::try_from(self.config.load().access_message_in_memory_max_ratio).unwrap_or(0);
@@ -340,8 +345,8 @@ fn unique_key_prefix(ip: IpAddr) -> String {
         IpAddr::V4(ip) => hex(&ip.octets()),
         IpAddr::V6(ip) => hex(&ip.octets()),
     };
-    // Clients use a hash of their class loader here. We use the start time, so that two processes with the same id
-    // differ.
+    // Clients use a hash of their class loader here. We use the start time, so that two processes
+    // with the same id differ.
     let start = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |d| d.as_secs() as u32);

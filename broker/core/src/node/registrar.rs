@@ -115,8 +115,8 @@ impl Registrar {
         self.state.settled.load(Ordering::Acquire) >= self.state.asked.load(Ordering::Acquire)
     }
 
-    /// Waits until every registered name server has all topic changes so far, but only for a limited time. A client
-    /// that gets a success asks the name servers next.
+    /// Waits until every registered name server has all topic changes so far, but only for a
+    /// limited time. A client that gets a success asks the name servers next.
     pub async fn wait_up_to_date(&self) {
         let wanted = self.state.asked.load(Ordering::Acquire);
         let settled = async {
@@ -131,7 +131,8 @@ impl Registrar {
         let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, settled).await;
     }
 
-    /// Reports that a send has created this topic. It is then created on every other master of the cluster, too.
+    /// Reports that a send has created this topic. It is then created on every other master of the
+    /// cluster, too.
     pub fn created_by_send(&self, topic: TopicConfig) {
         let _ = self.commands.send(RegistrarCommand::Spread(topic));
     }

@@ -1,12 +1,11 @@
-//! The current role of the broker in its group. The configuration sets it once (master or slave); in a dledger group
-//! elections change it.
+//! The current role of the broker in its group. The configuration sets it once (master or slave);
+//! in a dledger group elections change it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use config::broker::{BrokerConfig, BrokerRole};
 use tokio::sync::watch;
-
-use crate::config::{BrokerConfig, BrokerRole};
 
 /// The role of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +30,8 @@ impl ReplicaRole {
     }
 }
 
-/// The addresses of a slave's master. Each is unknown until a name server or an election provides it.
+/// The addresses of a slave's master. Each is unknown until a name server or an election provides
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MasterAddress {
     /// `host:port` of the master's main port, from which a slave copies tables.

@@ -1,12 +1,13 @@
-//! Statistics of the broker: by topic and group for VIEW_BROKER_STATS_DATA (315), and totals for the runtime
-//! information (28).
+//! Statistics of the broker: by topic and group for VIEW_BROKER_STATS_DATA (315), and totals for
+//! the runtime information (28).
 //!
-//! Requests only change atomics, through handles ([`TopicStats`], [`GroupStats`]) that are looked up once. Once a
-//! second `tick` stores samples, from which the rates are computed.
+//! Requests only change atomics, through handles ([`TopicStats`], [`GroupStats`]) that are looked
+//! up once. Once a second `tick` stores samples, from which the rates are computed.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -20,8 +21,8 @@ pub const SNDBCK_PUT_NUMS: &str = "SNDBCK_PUT_NUMS";
 pub const BROKER_PUT_NUMS: &str = "BROKER_PUT_NUMS";
 pub const BROKER_GET_NUMS: &str = "BROKER_GET_NUMS";
 
-/// Number of samples in each window, as in upstream's `StatsItem`: a minute in steps of 10 s, an hour in steps of 10
-/// min, a day in steps of 1 h.
+/// Number of samples in each window, as in upstream's `StatsItem`: a minute in steps of 10 s, an
+/// hour in steps of 10 min, a day in steps of 1 h.
 const MINUTE: StatsWindow = StatsWindow {
     step_ms: 10_000,
     samples: 7,
@@ -35,11 +36,12 @@ const DAY: StatsWindow = StatsWindow {
     samples: 25,
 };
 
-/// One sample per second, for rates over up to ten minutes (upstream `StoreStatsService.MAX_RECORDS_OF_SAMPLING`).
+/// One sample per second, for rates over up to ten minutes (upstream
+/// `StoreStatsService.MAX_RECORDS_OF_SAMPLING`).
 const TOTAL_SAMPLES: usize = 601;
 
-/// Items that have not changed for this long are deleted (upstream `autoDeleteUnusedStats`, which uses the window of a
-/// day).
+/// Items that have not changed for this long are deleted (upstream `autoDeleteUnusedStats`, which
+/// uses the window of a day).
 const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
 struct StatsWindow {
@@ -106,8 +108,8 @@ impl StatsItem {
             ..
         } = &mut *history;
         MINUTE.push(minute, now);
-        // The first sample of a longer window is taken when its first step is over. Before that, tools use the shorter
-        // window; a first sample of a few seconds would hide what came later.
+        // The first sample of a longer window is taken when its first step is over. Before that,
+        // tools use the shorter window; a first sample of a few seconds would hide what came later.
         for (list, window) in [(hour, HOUR), (day, DAY)] {
             if now_ms - *began_at_ms >= window.step_ms {
                 window.push(list, now);
@@ -158,8 +160,8 @@ impl StatsItem {
 }
 
 impl StatsWindow {
-    /// Adds a sample when a step has passed. A new list begins with a zero one step earlier, as in upstream, so that
-    /// the first samples count.
+    /// Adds a sample when a step has passed. A new list begins with a zero one step earlier, as in
+    /// upstream, so that the first samples count.
     fn push(&self, list: &mut VecDeque<StatsSample>, now: StatsSample) {
         match list.back() {
             Some(last) if now.at_ms - last.at_ms < self.step_ms => return,
@@ -275,7 +277,8 @@ impl BrokerStatsManager {
         manager
     }
 
-    /// The handle for a topic's counters. Look it up once and keep it. From now on 315 shows the counters.
+    /// The handle for a topic's counters. Look it up once and keep it. From now on 315 shows the
+    /// counters.
     pub fn topic(&self, topic: &str) -> TopicStats {
         TopicStats {
             put_nums: self.item(TOPIC_PUT_NUMS, topic),
@@ -392,8 +395,8 @@ impl BrokerStatsManager {
         }
     }
 
-    /// Call this once a second with the time of the monotonic clock. `day` is the number of the current day in local
-    /// time.
+    /// Call this once a second with the time of the monotonic clock. `day` is the number of the
+    /// current day in local time.
     pub fn tick(&self, now: Duration, day: i64) {
         let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
         self.sample_totals(now_ms);
@@ -414,8 +417,8 @@ impl BrokerStatsManager {
         };
         for (name, key, item) in all {
             let used = item.sample(now_ms);
-            // If somebody still has a handle, it would count into an item that is no longer visible. So only items
-            // without handles are deleted.
+            // If somebody still has a handle, it would count into an item that is no longer
+            // visible. So only items without handles are deleted.
             if !used && Arc::strong_count(&item) == 2 {
                 self.items
                     .write()
@@ -442,8 +445,8 @@ impl BrokerStatsManager {
 
     fn watch_midnight(&self, day: i64) {
         let mut mornings = self.mornings.lock();
-        // If the clock is set back over midnight, this is not a new day, and neither is the same midnight when it comes
-        // again.
+        // If the clock is set back over midnight, this is not a new day, and neither is the same
+        // midnight when it comes again.
         let again = day < mornings.day && mornings.day - day <= 1;
         if again {
             return;
@@ -510,7 +513,8 @@ impl BrokerStatsManager {
         (last.at_ms - from).max(0)
     }
 
-    /// Lets [`Self::idle_ms`] begin again, because clients have not heard yet that they should send elsewhere.
+    /// Lets [`Self::idle_ms`] begin again, because clients have not heard yet that they should send
+    /// elsewhere.
     pub fn reset_idle_time(&self) {
         let now_ms = self.samples.lock().back().map_or(0, |last| last.at_ms);
         self.quiet_from_ms.store(now_ms, Relaxed);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use config::broker::{BrokerConfig, FlushDiskType};
 use store::StoreConfig;
 
-use crate::config::{BrokerConfig, BrokerSettings, FlushDiskType};
+use crate::node::settings::BrokerSettings;
 
 /// The store's settings for these keys.
 pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfig {
@@ -35,7 +36,7 @@ pub fn store_config(settings: &BrokerSettings, raw: &BrokerConfig) -> StoreConfi
         max_index_num: size(raw.max_index_num, base.max_index_num),
         message_index_enable: raw.message_index_enable,
         file_reserved_hours: size(raw.file_reserved_time, base.file_reserved_hours),
-        delete_when: crate::config::parse_delete_when(&raw.delete_when)
+        delete_when: config::broker::parse_delete_when(&raw.delete_when)
             .unwrap_or_else(|| settings.delete_when.clone()),
         disk_max_used_space_ratio: size(
             raw.disk_max_used_space_ratio,

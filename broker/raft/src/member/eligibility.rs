@@ -1,22 +1,24 @@
-//! Whether a member may lead now. It must not while its log is full, while its disk hangs, or when it is about to
-//! stop.
+//! Whether a member may lead now. It must not while its log is full, while its disk hangs, or when
+//! it is about to stop.
 
 use super::{RaftMember, RaftMemberError};
 use crate::entry::{EntryLog, HardStateStore};
 
-/// After this many ticks without progress a disk counts as hanging: 3 s. A slow disk finishes one round of writes
-/// sooner.
+/// After this many ticks without progress a disk counts as hanging: 3 s. A slow disk finishes one
+/// round of writes sooner.
 pub const STALL_TICKS: u64 = 150;
 /// A log must have had room for this many ticks before its member may lead again: 2 s.
 const FREE_SPACE_TICKS: u64 = 100;
-/// A member whose log is full waits this many ticks beyond its election time-out, so that a member with room is elected
-/// if there is one: 3 s. If the logs of all members are too full to take sends, one of them leads all the same, so
-/// that consumers can read. A member that could not persist its whole log does not campaign.
+/// A member whose log is full waits this many ticks beyond its election time-out, so that a member
+/// with room is elected if there is one: 3 s. If the logs of all members are too full to take
+/// sends, one of them leads all the same, so that consumers can read. A member that could not
+/// persist its whole log does not campaign.
 const DISK_FULL_DELAY_TICKS: usize = 150;
 /// A leader that must not lead and found no successor steps down after this many ticks: 2 s.
 const STEP_DOWN_TICKS: u64 = 100;
 
-/// Why a member must not lead now, whatever its log holds. It reports this to the others with every message.
+/// Why a member must not lead now, whatever its log holds. It reports this to the others with every
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaderIneligibility {
     /// The member is about to stop. This reason does not go away.
@@ -31,7 +33,8 @@ pub enum LeaderIneligibility {
 }
 
 impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Prepares the stop of this member: it does not lead from now on, and transfers the leadership if it has it.
+    /// Prepares the stop of this member: it does not lead from now on, and transfers the leadership
+    /// if it has it.
     pub fn retire(&mut self) -> Result<(), RaftMemberError> {
         self.retired = true;
         self.note_fitness();
@@ -97,8 +100,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             }
     }
 
-    /// Lets a leader step down that must not lead and could not transfer the leadership, if enough other members can
-    /// elect one of themselves.
+    /// Lets a leader step down that must not lead and could not transfer the leadership, if enough
+    /// other members can elect one of themselves.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
         let Some((_, since)) = self.leading.zip(self.unfit_at) else {
             return Ok(());

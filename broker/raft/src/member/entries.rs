@@ -25,8 +25,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.follow_up()
     }
 
-    /// Proposes the frames that got an index, in batches of about one message each, so that the library holds no more
-    /// than that.
+    /// Proposes the frames that got an index, in batches of about one message each, so that the
+    /// library holds no more than that.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
         let mut frames = std::mem::take(&mut self.taken);
         self.gate.take(&mut frames);
@@ -52,7 +52,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 || self.raw.raft.raft_log.last_index() + 1 != first.index
                 || self.raw.raft.step(proposal).is_err()
             {
-                // The library refused. These frames and all frames behind them never become entries.
+                // The library refused. These frames and all frames behind them never become
+                // entries.
                 self.gate.close(GateClosed::Paused);
                 self.drop_frames(rest)?;
                 if self.leading.is_some() && self.opened && self.transfer.is_none() {
@@ -93,8 +94,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.out.cut = Some(cut);
     }
 
-    /// Writes new entries. On the leader their frames are in the log already; on a follower they came with the
-    /// message.
+    /// Writes new entries. On the leader their frames are in the log already; on a follower they
+    /// came with the message.
     pub(super) fn write(
         &mut self,
         first: u64,

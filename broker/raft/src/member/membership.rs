@@ -102,7 +102,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Applies committed entries that are persisted here: their membership changes are in force from now on.
+    /// Applies committed entries that are persisted here: their membership changes are in force
+    /// from now on.
     pub(super) fn apply(&mut self, committed: &[Entry]) -> Result<(), RaftMemberError> {
         let Some(last) = committed.last() else {
             return Ok(());
@@ -142,8 +143,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         }
         self.raw.advance_apply_to(last.index);
         if self.leading.is_some() && !self.conf().contains(self.id) {
-            // An earlier leader proposed the removal of this one. The library would let it keep the leadership without
-            // accepting proposals.
+            // An earlier leader proposed the removal of this one. The library would let it keep the
+            // leadership without accepting proposals.
             if let Some(to) = self.successor() {
                 self.raw.raft.send_timeout_now(to);
             }

@@ -1,4 +1,5 @@
-//! Messages between members: checks of incoming ones, and conversion from and to the library's type.
+//! Messages between members: checks of incoming ones, and conversion from and to the library's
+//! type.
 
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -35,8 +36,9 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         } else {
             self.unfit_others.remove(&m.from);
         }
-        // Followers learn the commit index with the next entries or the next heartbeat, which halves the number of
-        // messages. Members that may not acknowledge take it from entries only.
+        // Followers learn the commit index with the next entries or the next heartbeat, which
+        // halves the number of messages. Members that may not acknowledge take it from entries
+        // only.
         self.raw.skip_bcast_commit(self.unsure.is_empty());
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
@@ -46,7 +48,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 if !self.placed || m.log_term > m.term {
                     return false;
                 }
-                // A leader has every entry that is committed here, so the terms of its log are not lower there.
+                // A leader has every entry that is committed here, so the terms of its log are not
+                // lower there.
                 if m.index >= committed && m.log_term < log.term(committed).unwrap_or(0) {
                     return false;
                 }
@@ -59,7 +62,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 whole && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
             }
             PeerMessageType::Heartbeat => {
-                // A member that may have lost its tail must not apply the leader's commit index to its own log.
+                // A member that may have lost its tail must not apply the leader's commit index to
+                // its own log.
                 if !self.sound() || m.commit > last {
                     m.commit = 0;
                 }
@@ -78,8 +82,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                     && self.sound()
                     && self.ineligibility().is_none()
             }
-            // A member that has forgotten its votes grants one only to a request that was sent in this session. An
-            // older request may be older than a vote that it has forgotten.
+            // A member that has forgotten its votes grants one only to a request that was sent in
+            // this session. An older request may be older than a vote that it has forgotten.
             PeerMessageType::Vote
                 if self.standing() == RecoveryState::Empty && m.to_session != self.session() =>
             {
@@ -92,8 +96,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Whether a leader lacks an entry that is committed here. No correct group has such a leader. The library would not
-    /// notice, and tell the leader that the logs are equal up to there.
+    /// Whether a leader lacks an entry that is committed here. No correct group has such a leader.
+    /// The library would not notice, and tell the leader that the logs are equal up to there.
     pub(super) fn contradicts(&self, m: &PeerMessage) -> bool {
         let raft = &self.raw.raft;
         let term = self.log().term(m.index);
@@ -102,7 +106,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             && term.is_some_and(|term| term != m.log_term)
     }
 
-    /// Sends a message of the library as one of ours. Entries become descriptors, which say where their frames lie.
+    /// Sends a message of the library as one of ours. Entries become descriptors, which say where
+    /// their frames lie.
     pub(super) fn send_raft_message(&mut self, mut m: Message) {
         let Some(kind) = to_kind(m.get_msg_type()) else {
             return;
@@ -147,7 +152,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             PeerMessageType::AppendResponse if !m.reject => {
                 if !self.sound() {
-                    // A member that may have lost entries may acknowledge only entries that are committed already.
+                    // A member that may have lost entries may acknowledge only entries that are
+                    // committed already.
                     ours.index = ours.index.min(self.raw.raft.raft_log.committed);
                 }
                 if ours.index > self.log().persisted() {
@@ -160,8 +166,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.send(ours);
     }
 
-    /// Sends the entries of one library message. They may need several messages, each with about [`APPEND_BYTES`] of
-    /// frames.
+    /// Sends the entries of one library message. They may need several messages, each with about
+    /// [`APPEND_BYTES`] of frames.
     fn send_entries(&mut self, head: PeerMessage, entries: &[Entry]) {
         let mut now = head.clone();
         let mut bytes = 0;
@@ -260,8 +266,8 @@ pub(super) fn to_raft(
         metadata.term = snapshot.base.term;
         let mut conf = to_conf_state(&snapshot.conf);
         if !snapshot.conf.contains(m.to) {
-            // The receiver was added behind the beginning of the log, and will read that entry. Until then it is a
-            // learner.
+            // The receiver was added behind the beginning of the log, and will read that entry.
+            // Until then it is a learner.
             conf.mut_learners().push(m.to);
         }
         metadata.set_conf_state(conf);

@@ -1,4 +1,5 @@
-//! The return of a member that lost its votes or the tail of its log, until it may vote and acknowledge again.
+//! The return of a member that lost its votes or the tail of its log, until it may vote and
+//! acknowledge again.
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 
@@ -12,8 +13,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     pub(super) fn recover(&mut self) -> Result<(), RaftMemberError> {
         let raft = &mut self.raw.raft;
         if raft.vote == 0 && raft.leader_id != 0 {
-            // The member may have voted in this term before its volume was emptied. It must not vote for another
-            // candidate.
+            // The member may have voted in this term before its volume was emptied. It must not
+            // vote for another candidate.
             raft.vote = raft.leader_id;
         }
         self.raw.mut_store().hard.standing = RecoveryState::Recovered;
@@ -21,8 +22,9 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Raises the number of this session. An earlier session, from before the volume was emptied, has a higher one
-    /// because the clock was set back, and members that know it would drop the messages of this session.
+    /// Raises the number of this session. An earlier session, from before the volume was emptied,
+    /// has a higher one because the clock was set back, and members that know it would drop the
+    /// messages of this session.
     pub(super) fn bump_session(&mut self, session: u64) -> Result<(), RaftMemberError> {
         self.raw.mut_store().hard.session = session.saturating_add(1);
         self.save()
@@ -40,8 +42,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             && self
                 .read
                 .is_some_and(|(_, term)| term == self.raw.raft.term);
-        // The request is not repeated with each heartbeat, because the leader needs a round of heartbeats for its
-        // answer.
+        // The request is not repeated with each heartbeat, because the leader needs a round of
+        // heartbeats for its answer.
         if self.sound() || answered || self.ticks < self.asked_at + HEARTBEAT_TICKS as u64 {
             return;
         }
@@ -57,8 +59,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.send(m);
     }
 
-    /// Answers a follower that lost something: the leader forgets what the follower once acknowledged, and sends the
-    /// commit index.
+    /// Answers a follower that lost something: the leader forgets what the follower once
+    /// acknowledged, and sends the commit index.
     pub(super) fn rejoin(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
         let from = m.from;
         if self.leading.is_none() || m.term != self.raw.raft.term || m.context.is_empty() {
@@ -70,7 +72,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         };
         progress.recent_active = true;
-        // The follower asks again from the beginning, so the message with the beginning of the log was lost.
+        // The follower asks again from the beginning, so the message with the beginning of the log
+        // was lost.
         let lost = m.blank && m.index == 0 && progress.matched == 0;
         let base = self.raw.store().log.base();
         if m.blank && m.index == 0 && base.index == 0 {
@@ -107,9 +110,10 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.step_raft(read)
     }
 
-    /// Answers a member that has forgotten its votes. The member may not vote until a new entry, whose index it gets
-    /// here, is committed without its help. An earlier vote of the member could still count for a candidate of a later
-    /// term. But after this commit, that candidate cannot win: a majority has the entry, and the candidate lacks it.
+    /// Answers a member that has forgotten its votes. The member may not vote until a new entry,
+    /// whose index it gets here, is committed without its help. An earlier vote of the member could
+    /// still count for a candidate of a later term. But after this commit, that candidate cannot
+    /// win: a majority has the entry, and the candidate lacks it.
     fn respond_to_empty_member(&mut self, m: &PeerMessage) -> Result<(), RaftMemberError> {
         if !self.opened || self.transfer.is_some() {
             return Ok(());
@@ -193,8 +197,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             .log
             .entry(store.log.base().index + 1)
             .map(|d| d.position);
-        // The configuration is durable before the log begins there. Otherwise a crash in between would leave the log
-        // with a configuration from long before.
+        // The configuration is durable before the log begins there. Otherwise a crash in between
+        // would leave the log with a configuration from long before.
         store
             .hard
             .confs
@@ -216,7 +220,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Lets this member vote and acknowledge again when it has caught up with what it may have lost.
+    /// Lets this member vote and acknowledge again when it has caught up with what it may have
+    /// lost.
     pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
         if self.sound() || !self.placed {
             return Ok(());
@@ -229,8 +234,9 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 && index <= log.persisted()
                 && (!blank || log.term(index.max(log.base().index)) == Some(term))
         });
-        // All voters voted for the leader, also this member in this session. No member has more entries than the
-        // leader had, and an entry of its term is accepted only behind all of them.
+        // All voters voted for the leader, also this member in this session. No member has more
+        // entries than the leader had, and an entry of its term is accepted only behind all of
+        // them.
         let elected_by_all = raft.leader_id != 0
             && self.all_voted == Some(raft.term)
             && self.granted == Some((raft.term, raft.leader_id))

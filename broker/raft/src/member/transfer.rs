@@ -4,10 +4,11 @@ use super::{MAX_LAG_ENTRIES, RaftMember, RaftRequestError};
 use crate::entry::{EntryLog, HardStateStore};
 use crate::gate::GateClosed;
 
-/// A transfer must be complete within this many ticks: 500 ms, because the group takes no sends meanwhile.
+/// A transfer must be complete within this many ticks: 500 ms, because the group takes no sends
+/// meanwhile.
 const TRANSFER_TICKS: u64 = 25;
-/// Ticks until the leadership is offered to the preferred member: after an election (1 s), after the member was not
-/// ready (140 ms), and after it did not take over (10 s).
+/// Ticks until the leadership is offered to the preferred member: after an election (1 s), after
+/// the member was not ready (140 ms), and after it did not take over (10 s).
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
 pub(super) const OFFER_TICKS: u64 = 7;
 pub(super) const PREFER_TICKS: u64 = 500;
@@ -21,9 +22,9 @@ pub(super) enum LeaderTransferState {
 }
 
 impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks the other member to
-    /// take over. The transfer is given up after 500 ms. [`Output::role`](super::Output::role) reports
-    /// that it is complete.
+    /// Transfers the leadership: closes the gate, waits until all entries are committed, and asks
+    /// the other member to take over. The transfer is given up after 500 ms.
+    /// [`Output::role`](super::Output::role) reports that it is complete.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftRequestError> {
         if self.leading.is_none() || !self.opened {
             return Err(RaftRequestError::NotLeader);
@@ -54,8 +55,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// The member that should take over if there is no other reason to choose: the one with the most entries, and of
-    /// several the preferred one.
+    /// The member that should take over if there is no other reason to choose: the one with the
+    /// most entries, and of several the preferred one.
     pub fn successor(&self) -> Option<u64> {
         let raft = &self.raw.raft;
         let voters = raft.prs().conf().voters();
@@ -66,8 +67,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             .map(|(&id, _)| id)
     }
 
-    /// The member to which a leader offers the leadership by itself: the preferred leader, or any successor if this
-    /// member must not lead.
+    /// The member to which a leader offers the leadership by itself: the preferred leader, or any
+    /// successor if this member must not lead.
     pub(super) fn transferee(&self) -> Option<u64> {
         match self.unfit_at {
             Some(_) => self.successor(),

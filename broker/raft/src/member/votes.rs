@@ -10,11 +10,11 @@ use super::{ELECTION_TICKS, LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberErr
 use crate::entry::{EntryLog, HardStateStore};
 use crate::message::{PeerMessage, PeerMessageType};
 
-/// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them can vote in the next
-/// election.
+/// If too few voters may acknowledge, the leader steps down after this many ticks: 1 s. All of them
+/// can vote in the next election.
 const UNRECOVERED_TICKS: u64 = 50;
-/// Members that lose the connection to their leader campaign within this many ticks, at random, so that rarely two do at
-/// once.
+/// Members that lose the connection to their leader campaign within this many ticks, at random, so
+/// that rarely two do at once.
 const LOST_TICKS: u64 = 5;
 
 /// The votes that this member got in one election.
@@ -27,8 +27,8 @@ pub(super) struct VoteTally {
 }
 
 impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Reports that the connection to a member broke. If that member led, this one campaigns soon unless it gets
-    /// another message of it.
+    /// Reports that the connection to a member broke. If that member led, this one campaigns soon
+    /// unless it gets another message of it.
     pub fn peer_lost(&mut self, id: u64) {
         let jitter = 1 + self.random() % LOST_TICKS;
         let raft = &mut self.raw.raft;
@@ -41,10 +41,11 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Draws the election time-out. The library draws it from a generator without a seed, and not for each campaign;
-    /// we draw it when role, term or leader change and when a campaign begins.
+    /// Draws the election time-out. The library draws it from a generator without a seed, and not
+    /// for each campaign; we draw it when role, term or leader change and when a campaign begins.
     ///
-    /// The library has one shortest time-out. While no leader is known, most of it counts as elapsed.
+    /// The library has one shortest time-out. While no leader is known, most of it counts as
+    /// elapsed.
     pub(super) fn randomize_election_timeout(&mut self, fired: bool) {
         let raft = &self.raw.raft;
         let now = (raft.term, raft.state, raft.leader_id);
@@ -64,8 +65,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         self.raw.raft.set_randomized_election_timeout(self.draw);
     }
 
-    /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise it counts when all
-    /// voters have granted theirs.
+    /// Counts a granted vote. It counts at once if both members may vote and acknowledge. Otherwise
+    /// it counts when all voters have granted theirs.
     pub(super) fn count_vote(&mut self, m: PeerMessage) -> Result<(), RaftMemberError> {
         let raft = &self.raw.raft;
         // A pre-vote is for the next term.
@@ -79,8 +80,8 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
             }
         };
         if !current || !raft.prs().conf().voters().contains(m.from) {
-            // Such a response could matter only by a newer term, and a granted vote never has one that was not asked
-            // for.
+            // Such a response could matter only by a newer term, and a granted vote never has one
+            // that was not asked for.
             return Ok(());
         }
         if (self.ballot.term, self.ballot.kind) != (m.term, Some(m.kind)) {
@@ -119,8 +120,9 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Lets the leader step down if too few voters may acknowledge. It could commit nothing, and none of them could
-    /// recover under it. All can vote in a new election, and its winner has the longest log.
+    /// Lets the leader step down if too few voters may acknowledge. It could commit nothing, and
+    /// none of them could recover under it. All can vote in a new election, and its winner has the
+    /// longest log.
     pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
         let sure = voters.iter().filter(|id| !self.unsure.contains(id)).count();

@@ -1,20 +1,21 @@
-//! The file that says how much of the log is contained in the saved topics and groups ([`MetadataCheckpoint`]).
+//! The file that says how much of the log is contained in the saved topics and groups
+//! ([`MetadataCheckpoint`]).
 
 use std::path::{Path, PathBuf};
 
+use broker_core::config_file;
 use serde::{Deserialize, Serialize};
 
-use crate::config_file;
-
-/// Content of the file `tables` in the directory of the log. It is written after the files with the topics, groups
-/// and users.
+/// Content of the file `tables` in the directory of the log. It is written after the files with the
+/// topics, groups and users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MetadataCheckpoint {
     /// The saved tables contain all changes up to this entry; they may contain later ones.
     pub index: u64,
-    /// Where this entry ends in the log. The log is flushed and committed up to here. A backup needs at least this part of
-    /// it, so that the log contains all changes that the saved tables contain.
+    /// Where this entry ends in the log. The log is flushed and committed up to here. A backup
+    /// needs at least this part of it, so that the log contains all changes that the saved tables
+    /// contain.
     pub end: u64,
     /// The last entry of every row has this index or a higher one; 0 if no row came from an entry.
     pub oldest: u64,
@@ -38,8 +39,8 @@ impl MetadataCheckpoint {
         config_file::read(&Self::path(directory))
     }
 
-    /// The first entry that retention must keep. A restart reads the entries behind `index`, and a new member needs the
-    /// last entry of every row.
+    /// The first entry that retention must keep. A restart reads the entries behind `index`, and a
+    /// new member needs the last entry of every row.
     pub fn first_retained_index(&self) -> u64 {
         match self.oldest {
             0 => self.index + 1,
@@ -62,7 +63,8 @@ pub struct MetadataFiles {
 }
 
 impl MetadataFiles {
-    /// Whether the files are the ones to which `saved` belongs, and not missing or replaced by an older copy.
+    /// Whether the files are the ones to which `saved` belongs, and not missing or replaced by an
+    /// older copy.
     pub(super) fn match_checkpoint(&self, saved: &MetadataCheckpoint) -> bool {
         let fits = |path: &Path, sums: &[u32; 2]| sum_of(path).is_some_and(|s| sums.contains(&s));
         let users = sum_of(&self.users).unwrap_or(0);

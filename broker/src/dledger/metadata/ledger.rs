@@ -1,13 +1,12 @@
-//! The tables of topics, groups and users that follow from the log, and the later changes of this member. This is plain data
-//! without I/O.
+//! The tables of topics, groups and users that follow from the log, and the later changes of this
+//! member. This is plain data without I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
+use broker_core::access::users::User;
+use broker_core::metadata::committer::{MetadataChanges, SubscriptionGroupRow, json_size};
 use protocol::body::TopicConfig;
-
-use crate::access::users::User;
-use crate::committer::{MetadataChanges, SubscriptionGroupRow, json_size};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum MetadataKey {
@@ -24,8 +23,8 @@ struct MetadataRow<T> {
     pub(super) bytes: u64,
 }
 
-/// Topics, groups and users as they follow from the log up to some index. Two tables are equal if their rows are, whatever
-/// entries the rows came from.
+/// Topics, groups and users as they follow from the log up to some index. Two tables are equal if
+/// their rows are, whatever entries the rows came from.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataTables {
     topics: BTreeMap<String, MetadataRow<TopicConfig>>,
@@ -44,7 +43,8 @@ impl PartialEq for MetadataTables {
 }
 
 impl MetadataTables {
-    /// Creates tables with these rows, as if all came from the entry `index`; 0 for rows that came from no entry.
+    /// Creates tables with these rows, as if all came from the entry `index`; 0 for rows that came
+    /// from no entry.
     pub fn of(
         index: u64,
         topics: impl IntoIterator<Item = TopicConfig>,
@@ -200,7 +200,8 @@ struct MetadataProposal {
     shown: bool,
 }
 
-/// A member's knowledge of the tables: the committed tables, and its own changes that are not committed yet.
+/// A member's knowledge of the tables: the committed tables, and its own changes that are not
+/// committed yet.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataLedger {
     /// The committed tables, shared with the thread that saves them.
@@ -246,8 +247,8 @@ impl MetadataLedger {
         tables
     }
 
-    /// Why these changes must wait: a topic that is being deleted cannot be created again before its queues are
-    /// deleted.
+    /// Why these changes must wait: a topic that is being deleted cannot be created again before
+    /// its queues are deleted.
     pub fn conflict(&self, changes: &MetadataChanges) -> Option<&'static str> {
         let goes = |name: &String| {
             self.proposed
@@ -258,7 +259,8 @@ impl MetadataLedger {
         comes.then_some("the topic is being deleted")
     }
 
-    /// Adds a change that this member appended. The broker shows it after [`MetadataLedger::mark_visible`].
+    /// Adds a change that this member appended. The broker shows it after
+    /// [`MetadataLedger::mark_visible`].
     pub fn propose(&mut self, index: u64, position: u64, changes: MetadataChanges) {
         debug_assert!(self.proposed.back().is_none_or(|p| p.index < index));
         self.proposed.push_back(MetadataProposal {
@@ -286,7 +288,8 @@ impl MetadataLedger {
         self.proposed.back().map_or(self.applied, |p| p.index)
     }
 
-    /// Applies the committed entry at `index`. Returns whether the broker still has to show its changes.
+    /// Applies the committed entry at `index`. Returns whether the broker still has to show its
+    /// changes.
     pub fn apply_committed(&mut self, index: u64, changes: &MetadataChanges) -> bool {
         if index <= self.applied {
             return false;
@@ -302,23 +305,23 @@ impl MetadataLedger {
         !shown
     }
 
-    /// Drops this member's changes at this position and behind it, because their entries were cut off the log. With 0
-    /// it drops all, because this member is no longer leader and another leader decides about them. Returns the dropped
-    /// changes, which the broker may still show.
+    /// Drops this member's changes at this position and behind it, because their entries were cut
+    /// off the log. With 0 it drops all, because this member is no longer leader and another leader
+    /// decides about them. Returns the dropped changes, which the broker may still show.
     pub fn truncate(&mut self, position: u64) -> Vec<MetadataChanges> {
         let keep = self.proposed.partition_point(|p| p.position < position);
         self.proposed.drain(keep..).map(|p| p.changes).collect()
     }
 
-    /// Starts again with empty tables: the log was reset and begins behind this index, and its entries contain all
-    /// rows.
+    /// Starts again with empty tables: the log was reset and begins behind this index, and its
+    /// entries contain all rows.
     pub fn reset(&mut self, index: u64) {
         *self = Self::new(MetadataTables::default(), index, true);
     }
 
-    /// Rows that have to be appended again: those whose last entry lies before `index`, up to about `limit` bytes. Rows
-    /// that a waiting change of this member concerns are left out. If the log does not contain every row yet, all rows
-    /// that came from no entry come first.
+    /// Rows that have to be appended again: those whose last entry lies before `index`, up to about
+    /// `limit` bytes. Rows that a waiting change of this member concerns are left out. If the log
+    /// does not contain every row yet, all rows that came from no entry come first.
     pub fn rows_to_renew(&self, index: u64, limit: u64) -> MetadataChanges {
         let mut touched = HashSet::new();
         for MetadataProposal { changes, .. } in &self.proposed {

@@ -1,16 +1,16 @@
-//! Half messages of a group without a master. A slave sends every open one to another master, where it becomes a new
-//! half message and the producer is asked. Its log stays unchanged, so the only trace is the committed offset of the
-//! half queue, which a returning master takes over.
+//! Half messages of a group without a master. A slave sends every open one to another master, where
+//! it becomes a new half message and the producer is asked. Its log stays unchanged, so the only
+//! trace is the committed offset of the half queue, which a returning master takes over.
 
 use std::time::Duration;
 
+use broker_core::delay::delivery::{EscapeBridge, EscapeMessage};
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::transaction::HalfOffset;
 use protocol::message::{property, remove_property};
 
 use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
-use crate::delivery::{EscapeBridge, EscapeMessage};
-use crate::half_messages::HalfOffset;
 use crate::messaging::transactions::HalfMessage;
-use crate::topic::TRANS_HALF_TOPIC;
 
 /// Interval in which half messages that no other master has taken are sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

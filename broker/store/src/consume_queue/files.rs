@@ -97,8 +97,8 @@ impl ConsumeQueueStore {
         offset + per_file - offset % per_file
     }
 
-    /// Writes units to their files, and removes written units from memory when their records have left the ring. Called
-    /// by the background thread.
+    /// Writes units to their files, and removes written units from memory when their records have
+    /// left the ring. Called by the background thread.
     pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
         let mut work = self.files.lock();
         let dirty = std::mem::take(&mut *self.dirty.lock());
@@ -306,7 +306,8 @@ impl ConsumeQueueStore {
                 .fetch_add(unwritten(inner.written, offset), Ordering::Relaxed);
             queue.max.store(offset, Ordering::Release);
             queue.next.store(offset, Ordering::Relaxed);
-            // Needed if a topic was created again and a late record of the deleted topic came first.
+            // Needed if a topic was created again and a late record of the deleted topic came
+            // first.
             queue.min.fetch_min(offset, Ordering::AcqRel);
             (offset, was_written)
         };
@@ -317,8 +318,8 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Cuts every queue at the first unit that points to `position` or beyond. Returns the start of the last record
-    /// that is still in a queue.
+    /// Cuts every queue at the first unit that points to `position` or beyond. Returns the start of
+    /// the last record that is still in a queue.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
         let log_end = self.log_end.load(Ordering::Acquire).min(position);
         let mut last_phy = None;
@@ -341,8 +342,8 @@ impl ConsumeQueueStore {
         Ok(last_phy)
     }
 
-    /// Raises the minimum offsets after log files were deleted, and deletes queue files that are entirely below them.
-    /// The last file of a queue always stays.
+    /// Raises the minimum offsets after log files were deleted, and deletes queue files that are
+    /// entirely below them. The last file of a queue always stays.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
             self.correct_min(&queue, log_min)?;

@@ -32,8 +32,8 @@ impl ConsumeQueueStore {
         Ok(queue)
     }
 
-    /// Finds the queue's last valid unit: it is in a file, within the log, and the record it points to belongs to this
-    /// queue and offset.
+    /// Finds the queue's last valid unit: it is in a file, within the log, and the record it points
+    /// to belongs to this queue and offset.
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
@@ -48,8 +48,8 @@ impl ConsumeQueueStore {
         inner.files.drain(..adjoining);
         let mut short = 0;
         for (i, base) in inner.files.iter().enumerate() {
-            // Restore the length of a truncated file, because upstream refuses short files. Its missing units are
-            // rebuilt.
+            // Restore the length of a truncated file, because upstream refuses short files. Its
+            // missing units are rebuilt.
             let path = queue.dir.join(file_name(*base));
             if fs::metadata(&path).map_err(io)?.len() < self.file_size {
                 OpenOptions::new()
@@ -62,7 +62,8 @@ impl ConsumeQueueStore {
                 }
             }
         }
-        // A truncated file before the last one is treated as missing, together with all files before it.
+        // A truncated file before the last one is treated as missing, together with all files
+        // before it.
         inner.files.drain(..short);
         let per_file = (self.file_size / UNIT as u64) as i64;
         let mut end = 0;
@@ -91,8 +92,8 @@ impl ConsumeQueueStore {
                 .is_some_and(|u| u.end() <= log_end))
         })
         .map_err(io)?;
-        // A power cut can lose pages in the middle, which then read as zeros and can mislead the binary search above.
-        // So check the last unit and go back until it is valid.
+        // A power cut can lose pages in the middle, which then read as zeros and can mislead the
+        // binary search above. So check the last unit and go back until it is valid.
         while end > first {
             match self.unit_on_file(queue, end - 1).map_err(io)? {
                 Some(unit)
@@ -127,8 +128,9 @@ impl ConsumeQueueStore {
         self.correct_min(queue, self.log.min())
     }
 
-    /// Writes zeros behind the end. A power cut can lose a page and keep later ones. Those old units would become
-    /// visible again when the gap is filled, and could no longer be checked once retention has deleted their records.
+    /// Writes zeros behind the end. A power cut can lose a page and keep later ones. Those old
+    /// units would become visible again when the gap is filled, and could no longer be checked once
+    /// retention has deleted their records.
     pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
@@ -144,7 +146,7 @@ impl ConsumeQueueStore {
             let rest = &mut rest[..(page - from) as usize];
             let n = read_full_at(&file, rest, from)?;
             if rest[..n].iter().any(|b| *b != 0)
-                || page < self.file_size && crate::platform::has_data_from(&file, page)
+                || page < self.file_size && crate::fs::platform::has_data_from(&file, page)
             {
                 tracing::debug!(topic = %queue.topic, queue_id = queue.queue_id, end, "removed invalid units at the end");
                 zero_from(&*self.disk, &file, from, self.file_size)?;
@@ -161,7 +163,7 @@ impl ConsumeQueueStore {
             .max(self.log.min());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
         let log_end = self.log_end.load(Ordering::Acquire);
-        crate::recovery::scan(
+        crate::commit_log::scan::scan(
             &self.log,
             from,
             log_end,
@@ -192,9 +194,10 @@ impl ConsumeQueueStore {
 
     /// Whether the queue's first files are missing.
     ///
-    /// Retention never deletes the file that contains the minimum offset. So if the first unit points to a record after
-    /// the start of the log, an earlier file is missing. The exception is a queue whose earlier records ended exactly
-    /// at the file border; then `expected` has the same first offset.
+    /// Retention never deletes the file that contains the minimum offset. So if the first unit
+    /// points to a record after the start of the log, an earlier file is missing. The exception is
+    /// a queue whose earlier records ended exactly at the file border; then `expected` has the same
+    /// first offset.
     pub(super) fn is_head_missing(
         &self,
         queue: &ConsumeQueue,
@@ -224,10 +227,10 @@ impl ConsumeQueueStore {
         let to = self
             .unit(queue, first)
             .map_or(0, |unit| unit.phy_offset as u64);
-        // Collect offsets without gaps up to the first existing unit. If the offsets start again, the topic was deleted
-        // and created again, so drop the earlier ones.
+        // Collect offsets without gaps up to the first existing unit. If the offsets start again,
+        // the topic was deleted and created again, so drop the earlier ones.
         let (mut begin, mut units) = (first, Vec::new());
-        crate::recovery::scan(&self.log, self.log.min(), to, |position, record, _| {
+        crate::commit_log::scan::scan(&self.log, self.log.min(), to, |position, record, _| {
             let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                 return Ok(());
             };
@@ -247,7 +250,8 @@ impl ConsumeQueueStore {
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = begin, to = first, "the first files of a consume queue are missing: they are rebuilt");
         let io = |e| StoreError::io("write", &queue.dir, e);
         let work = self.files.lock();
-        // Write the last file first. After a crash, the next start then still detects that files are missing.
+        // Write the last file first. After a crash, the next start then still detects that files
+        // are missing.
         let mut to = first;
         while to > begin {
             let base = (to - 1) as u64 * UNIT as u64 / self.file_size * self.file_size;
@@ -292,15 +296,16 @@ impl ConsumeQueueStore {
         ends
     }
 
-    /// The content of every queue that is certain after a sync, for the table of queues. For loaded queues it is
-    /// limited to `ends`, which the caller read before our own offsets. Later units lie behind those offsets, and
-    /// losing them is not damage.
+    /// The content of every queue that is certain after a sync, for the table of queues. For loaded
+    /// queues it is limited to `ends`, which the caller read before our own offsets. Later units
+    /// lie behind those offsets, and losing them is not damage.
     pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> QueueOffsetRanges {
         let mut reached = self.expected.lock().clone();
         for (topic, queues) in self.topics.read().iter() {
             for (queue_id, slot) in queues {
                 if let QueueSlot::Loaded(queue) = &*slot.read() {
-                    // Use `written` and not `max`, because units that arrived since then are not synced.
+                    // Use `written` and not `max`, because units that arrived since then are not
+                    // synced.
                     let inner = queue.inner.lock();
                     let end = ends.get(&queue.id).map_or(0, |end| inner.written.min(*end));
                     if let Some(base) = inner.files.first().filter(|_| end > 0) {

@@ -75,8 +75,8 @@ impl ConsumeQueue {
         };
     }
 
-    /// Begins or ends that appends are compared with the newest records of the queue's keys. To begin, call it under the
-    /// append lock.
+    /// Begins or ends that appends are compared with the newest records of the queue's keys. To
+    /// begin, call it under the append lock.
     pub(crate) fn watch(&self, is_watched: bool) {
         self.mark(WATCHED, is_watched);
     }
@@ -92,7 +92,8 @@ impl ConsumeQueue {
         offset
     }
 
-    /// Copies up to `count` units from memory. Returns false if the unit at `offset` is not in memory.
+    /// Copies up to `count` units from memory. Returns false if the unit at `offset` is not in
+    /// memory.
     pub(crate) fn units_in_memory(&self, offset: i64, count: usize, out: &mut Vec<CqUnit>) -> bool {
         let inner = self.inner.lock();
         let Some(from) = offset

@@ -1,6 +1,6 @@
 //! Decides where recovery starts to read the log for the queues and for the index.
 
-use crate::checkpoint::RecoveryOffsets;
+use crate::recovery::checkpoint::RecoveryOffsets;
 
 /// What is known before the log is read.
 #[derive(Clone, Debug, Default)]
@@ -75,8 +75,8 @@ impl RecoveryInputs {
         start.max(self.min)
     }
 
-    /// Moves a start into the log. If log files were removed, reading starts at the beginning, where a record is certain
-    /// to start.
+    /// Moves a start into the log. If log files were removed, reading starts at the beginning,
+    /// where a record is certain to start.
     pub(super) fn clamp_to_log(&self, start: u64) -> u64 {
         if start > self.last_end {
             self.min

@@ -2,22 +2,24 @@
 
 use super::*;
 
-/// In a Raft log, this part of the ring is reserved for entries without messages, so that the group can work even if
-/// the disk is full.
+/// In a Raft log, this part of the ring is reserved for entries without messages, so that the group
+/// can work even if the disk is full.
 const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
 
 impl MessageStore {
-    /// Appends records to the ring and assigns their positions, queue offsets and store timestamp. Either all records
-    /// are appended or none. Nothing is written to disk; call [`MessageStore::drive`] afterwards.
+    /// Appends records to the ring and assigns their positions, queue offsets and store timestamp.
+    /// Either all records are appended or none. Nothing is written to disk; call
+    /// [`MessageStore::drive`] afterwards.
     ///
     /// In a Raft log, all records together form one entry, and only the leader may append.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
         self.append_with(AppendPriority::Producer, messages)
     }
 
-    /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the records.
+    /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
+    /// records.
     pub fn append_with(
         &self,
         priority: AppendPriority,
@@ -52,8 +54,8 @@ impl MessageStore {
         result
     }
 
-    /// Encodes the messages into `encoded`. The result is not returned by value, because records are large and would be
-    /// copied.
+    /// Encodes the messages into `encoded`. The result is not returned by value, because records
+    /// are large and would be copied.
     pub(crate) fn encode<'a>(
         &self,
         messages: &[PutMessage<'a>],
@@ -61,7 +63,7 @@ impl MessageStore {
         encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
     ) -> Result<(), PutError> {
         let limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
-        let mut named = crate::lmq::LmqRecordCounts::new();
+        let mut named = crate::consume_queue::lmq_dispatch::LmqRecordCounts::new();
         encoded.reserve(messages.len());
         for message in messages {
             let topic = message.queue.topic();
@@ -192,8 +194,8 @@ impl MessageStore {
         }
         admit()?;
         if self.scan_from.load(Ordering::Acquire) != u64::MAX {
-            // This broker was a slave or a follower and now accepts messages itself. All received records must first be
-            // in their queues, because the next queue offsets follow them.
+            // This broker was a slave or a follower and now accepts messages itself. All received
+            // records must first be in their queues, because the next queue offsets follow them.
             if self.confirm_offset() < state.tail.position {
                 return Err(PutError::Busy(
                     "replicated messages are not in their queues yet",
@@ -201,13 +203,15 @@ impl MessageStore {
             }
             self.scan_from.store(u64::MAX, Ordering::Release);
         }
-        // A blank record may be added before the records. It is at most as long as the largest of them.
+        // A blank record may be added before the records. It is at most as long as the largest of
+        // them.
         self.check_capacity(state.tail.position, total + largest + END_FILE_MIN_BLANK)?;
         if let (Some(frames), Some(term)) = (&self.frames, state.gate) {
             self.run_frame_append_hook(frames, state, term, RaftFrame::RECORDS, total)?;
         }
-        // Timestamps should not decrease, because searches by time rely on it. But if the clock was far ahead and is
-        // corrected, use the new time, or delayed messages would be delivered much too late.
+        // Timestamps should not decrease, because searches by time rely on it. But if the clock was
+        // far ahead and is corrected, use the new time, or delayed messages would be delivered much
+        // too late.
         let now = self.clock.now_ms();
         let step_back = state.last_timestamp.saturating_sub(now);
         let store_timestamp = if (0..=MAX_CLOCK_STEP_BACK_MS).contains(&step_back) {
@@ -299,7 +303,8 @@ impl MessageStore {
         })
     }
 
-    /// If `size` bytes and a blank record do not fit into the segment, fills the segment and continues in the next one.
+    /// If `size` bytes and a blank record do not fit into the segment, fills the segment and
+    /// continues in the next one.
     pub(super) fn roll(&self, state: &mut AppendState, size: u64) {
         let rest = state.segment_end - state.tail.position;
         if size + END_FILE_MIN_BLANK <= rest {
@@ -314,9 +319,9 @@ impl MessageStore {
         state.segment_end += self.log.size();
     }
 
-    /// Appends raw bytes from a master's log. They can start and end anywhere, even inside a record. In an empty store,
-    /// the first position may be the start of any segment. Returns the new end of the log. From now on, queues and
-    /// index are filled by reading the log.
+    /// Appends raw bytes from a master's log. They can start and end anywhere, even inside a
+    /// record. In an empty store, the first position may be the start of any segment. Returns the
+    /// new end of the log. From now on, queues and index are filled by reading the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
         self.check_writable(AppendPriority::Essential, || bytes.len())?;
         let mut state = self.append.lock();

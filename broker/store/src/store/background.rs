@@ -3,8 +3,8 @@
 use super::*;
 
 impl MessageStore {
-    /// Syncs the log when enough bytes are waiting, or when `flushCommitLogThoroughInterval` is over (upstream
-    /// `FlushRealTimeService`).
+    /// Syncs the log when enough bytes are waiting, or when `flushCommitLogThoroughInterval` is
+    /// over (upstream `FlushRealTimeService`).
     pub(super) fn flush_round(&self) {
         let wanted = self.flush_wanted.take();
         let waiting = self.written().saturating_sub(self.flushed());
@@ -33,8 +33,8 @@ impl MessageStore {
         }
     }
 
-    /// Syncs everything that is written so far. If this fails, the store fails permanently, because the kernel may have
-    /// lost the data.
+    /// Syncs everything that is written so far. If this fails, the store fails permanently, because
+    /// the kernel may have lost the data.
     pub(super) fn flush_to_disk(&self) {
         let flushing = self.flushing.lock();
         let timestamp = self.written_timestamp.load(Ordering::Acquire);
@@ -54,7 +54,8 @@ impl MessageStore {
             };
             let result = again.and_then(|()| self.log.sync(&segment));
             if let Err(e) = result {
-                // Release the lock first, because listeners are called now and may shut the store down.
+                // Release the lock first, because listeners are called now and may shut the store
+                // down.
                 drop(flushing);
                 self.poison(format!("fdatasync {}: {e}", segment.path.display()));
                 return;
@@ -86,8 +87,8 @@ impl MessageStore {
         }
     }
 
-    /// Handles errors of the background work. If the disk is full, the data stays in memory and is written later. After
-    /// any other error the store fails permanently.
+    /// Handles errors of the background work. If the disk is full, the data stays in memory and is
+    /// written later. After any other error the store fails permanently.
     pub(crate) fn background_failed(&self, error: StoreError) {
         if error.is_disk_full() {
             *self.disk_full.lock() = Some(error_chain(&error));
@@ -105,8 +106,8 @@ impl MessageStore {
         self.save_offsets(true)
     }
 
-    /// Writes queues and index to their files, then saves our own offsets. If a sync is due, or if `last` is set,
-    /// everything is synced.
+    /// Writes queues and index to their files, then saves our own offsets. If a sync is due, or if
+    /// `last` is set, everything is synced.
     pub(super) fn save_offsets(&self, last: bool) -> Result<(), StoreError> {
         let mut state = self.checkpoint.lock();
         let since_sync = self.confirm_offset().saturating_sub(state.synced_dispatch);
@@ -156,11 +157,11 @@ impl MessageStore {
             checkpoint.logics_msg_timestamp = checkpoint.logics_msg_timestamp.max(timestamp);
         }
         if self.index.is_some() {
-            // After a kill, upstream deletes an index file that ends later than this (`IndexService.load`), and builds
-            // only the entries of the last seconds again.
+            // After a kill, upstream deletes an index file that ends later than this
+            // (`IndexService.load`), and builds only the entries of the last seconds again.
             checkpoint.index_msg_timestamp = checkpoint
                 .index_msg_timestamp
-                .max(timestamp + crate::checkpoint::SAFETY_MS);
+                .max(timestamp + crate::recovery::checkpoint::SAFETY_MS);
         }
         checkpoint.confirm_phy_offset = 0;
         state.offsets.dispatched = dispatched;
@@ -190,9 +191,10 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Prepares disk space after the end of the log, so that writes are faster. With SYNC_FLUSH the space is filled
-    /// with zeros, because a sync of blocks that were written before takes half the time. With ASYNC_FLUSH it is only
-    /// allocated. Errors are ignored; the writer will meet them itself.
+    /// Prepares disk space after the end of the log, so that writes are faster. With SYNC_FLUSH the
+    /// space is filled with zeros, because a sync of blocks that were written before takes half the
+    /// time. With ASYNC_FLUSH it is only allocated. Errors are ignored; the writer will meet them
+    /// itself.
     pub(super) fn prepare_round(&self) {
         loop {
             let written = self.written();
@@ -225,7 +227,7 @@ impl MessageStore {
                 .min(written + PREPARE_AHEAD);
             let done = match self.config.flush {
                 FlushDiskType::AsyncFlush => {
-                    crate::platform::reserve(&segment.file, from - segment.base, to - from)
+                    crate::fs::platform::reserve(&segment.file, from - segment.base, to - from)
                 }
                 FlushDiskType::SyncFlush => self.zero_ahead(&segment, from, to),
             };
@@ -239,7 +241,7 @@ impl MessageStore {
     /// Fills `from..to` with zeros, but stops if the writer has reached this range.
     pub(super) fn zero_ahead(
         &self,
-        segment: &crate::segment::LogSegment,
+        segment: &crate::commit_log::segment::LogSegment,
         from: u64,
         to: u64,
     ) -> bool {
@@ -253,7 +255,7 @@ impl MessageStore {
             let end = to.min(at + PIECE);
             let free = self.write_target.load(Ordering::Relaxed) <= at;
             let result = if free {
-                crate::disk::write_all_at(
+                crate::fs::disk::write_all_at(
                     &*self.disk,
                     &segment.file,
                     &zeros[..(end - at) as usize],
@@ -268,9 +270,9 @@ impl MessageStore {
             }
             at = end;
         }
-        // Sync the zeros now, in the background, so that the next sync of messages is not delayed. Linux reports a
-        // failed write only once for each open file. So open the file again here, or the thread that syncs messages
-        // could miss an error.
+        // Sync the zeros now, in the background, so that the next sync of messages is not delayed.
+        // Linux reports a failed write only once for each open file. So open the file again here,
+        // or the thread that syncs messages could miss an error.
         File::open(&segment.path)
             .and_then(|file| self.disk.sync_data(&file))
             .is_ok()
@@ -295,10 +297,9 @@ impl MessageStore {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::clock::SystemClock;
     use crate::put::{PutMessage, TagsCode};
-
-    use super::*;
 
     #[test]
     fn what_arrives_while_offsets_are_saved_is_not_said_to_be_on_disk() {

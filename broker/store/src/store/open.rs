@@ -1,12 +1,12 @@
 //! Steps of [`Store::open_with_disk`](super::Store::open_with_disk).
 
 use super::LastShutdown;
-use crate::checkpoint::{CheckpointFiles, RecoveryOffsets, StoreCheckpoint};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::flush_mark::FlushMarkState;
-use crate::index_file::IndexShutdownKind;
+use crate::index::IndexShutdownKind;
 use crate::recovery::RecoveryResult;
+use crate::recovery::checkpoint::{CheckpointFiles, RecoveryOffsets, StoreCheckpoint};
+use crate::recovery::flush_mark::FlushMarkState;
 
 /// What the last process left behind.
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +17,8 @@ pub(super) struct PreviousRunState {
     pub(super) failed: bool,
     /// Log files are missing at the end.
     pub(super) lacks_end: bool,
-    /// Our own offsets exist: were they saved since the machine started? And up to where were queues and index synced?
+    /// Our own offsets exist: were they saved since the machine started? And up to where were
+    /// queues and index synced?
     pub(super) own: Option<(bool, u64)>,
     /// The process began since the machine started.
     pub(super) began_in_this_boot: bool,
@@ -46,8 +47,8 @@ impl PreviousRunState {
     }
 }
 
-/// Up to where the log is on disk for certain. After a crash, its end may exist only in the page cache, and the first
-/// flush syncs it.
+/// Up to where the log is on disk for certain. After a crash, its end may exist only in the page
+/// cache, and the first flush syncs it.
 pub(super) fn flushed(
     clean: bool,
     noted: Option<FlushMarkState>,
@@ -58,19 +59,21 @@ pub(super) fn flushed(
     match noted {
         _ if clean => end,
         Some(noted) if is_raft_log => noted.flushed.min(end),
-        // More is unsynced than one of our processes can leave. So another broker has written to this log since, and
-        // only the last part may be unsynced.
+        // More is unsynced than one of our processes can leave. So another broker has written to
+        // this log since, and only the last part may be unsynced.
         Some(noted) => {
             let bound = config.max_unflushed_bytes + config.tail_ring_bytes as u64;
             noted.flushed.max(end.saturating_sub(bound)).min(end)
         }
-        // In a dledger group, an entry must not be counted as stored if a power cut could still remove it.
+        // In a dledger group, an entry must not be counted as stored if a power cut could still
+        // remove it.
         None if is_raft_log => 0,
         None => end.saturating_sub(config.max_unflushed_bytes / 2),
     }
 }
 
-/// Saves what recovery found to be no longer valid, before new content takes its place. Returns the checkpoint.
+/// Saves what recovery found to be no longer valid, before new content takes its place. Returns the
+/// checkpoint.
 pub(super) fn persist_recovery(
     files: &CheckpointFiles,
     recovered: &RecoveryResult,

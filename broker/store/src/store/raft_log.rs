@@ -1,8 +1,9 @@
 //! Functions for the Raft log of a dledger group. Each entry of the log is a frame.
 //!
-//! The leader creates entries with [`MessageStore::append`], which is only allowed while the *gate* is open. Their messages
-//! are known and go directly to queues and index. Other entries come as complete frames from [`MessageStore::append_entry`]
-//! and [`MessageStore::append_received`]. Their messages are read back from the log after they are committed, as on a slave.
+//! The leader creates entries with [`MessageStore::append`], which is only allowed while the *gate*
+//! is open. Their messages are known and go directly to queues and index. Other entries come as
+//! complete frames from [`MessageStore::append_entry`] and [`MessageStore::append_received`]. Their
+//! messages are read back from the log after they are committed, as on a slave.
 
 use super::*;
 
@@ -31,9 +32,9 @@ impl MessageStore {
         self.log_start().0
     }
 
-    /// Index and term of the entry before the first one, and the position of the first one. Both are from the same
-    /// moment, also while retention deletes a file: another member that begins its log there would otherwise wait for
-    /// entries at positions that do not exist.
+    /// Index and term of the entry before the first one, and the position of the first one. Both
+    /// are from the same moment, also while retention deletes a file: another member that begins
+    /// its log there would otherwise wait for entries at positions that do not exist.
     pub fn log_start(&self) -> (EntryId, u64) {
         self.frames
             .as_ref()
@@ -85,8 +86,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Opens the gate: `append` creates entries of this term from now on. All existing entries must be committed and in
-    /// their queues, because the next queue offsets follow them.
+    /// Opens the gate: `append` creates entries of this term from now on. All existing entries must
+    /// be committed and in their queues, because the next queue offsets follow them.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
         self.check_writable(AppendPriority::Essential, || 0)?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -104,7 +105,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can add entries after it.
+    /// Closes the gate, so that `append` is refused. Returns the last entry. Only the caller can
+    /// add entries after it.
     pub fn close_gate(&self) -> EntryId {
         let mut state = self.append.lock();
         state.gate = None;
@@ -123,13 +125,15 @@ impl MessageStore {
         self.append.lock().gate.is_some()
     }
 
-    /// Whether the gate is closed and new messages are read back from the log, as after [`MessageStore::follow_log`].
+    /// Whether the gate is closed and new messages are read back from the log, as after
+    /// [`MessageStore::follow_log`].
     pub fn is_following(&self) -> bool {
         self.append.lock().gate.is_none() && self.scan_from.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Changes to reading messages back from the log, also those that this store appended itself. The gate must be
-    /// closed. Positions and queue offsets of uncommitted entries can be assigned again.
+    /// Changes to reading messages back from the log, also those that this store appended itself.
+    /// The gate must be closed. Positions and queue offsets of uncommitted entries can be assigned
+    /// again.
     pub fn follow_log(&self) -> Result<(), StoreError> {
         self.drive();
         let mut writer = self.writer.lock();
@@ -158,8 +162,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Sets the function that is called before `append` creates an entry. Must be called before the gate is opened for
-    /// the first time.
+    /// Sets the function that is called before `append` creates an entry. Must be called before the
+    /// gate is opened for the first time.
     pub fn set_frame_append_hook(&self, stamp: Arc<dyn FrameAppendHook>) {
         let _ = self.frame_stamp.set(stamp);
     }
@@ -213,8 +217,8 @@ impl MessageStore {
         frame
     }
 
-    /// Appends an entry of the Raft group itself, without messages. This works whether the gate is open or not. Call
-    /// [`MessageStore::drive`] afterwards.
+    /// Appends an entry of the Raft group itself, without messages. This works whether the gate is
+    /// open or not. Call [`MessageStore::drive`] afterwards.
     pub fn append_entry(&self, term: u64, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -227,8 +231,9 @@ impl MessageStore {
         Ok(frame)
     }
 
-    /// Allows retention to delete the segments before the end of this entry. The caller guarantees that the entry is
-    /// final, that is, it can no longer be removed and replaced. Without this call no segment is deleted.
+    /// Allows retention to delete the segments before the end of this entry. The caller guarantees
+    /// that the entry is final, that is, it can no longer be removed and replaced. Without this
+    /// call no segment is deleted.
     pub fn allow_deletion_before(&self, index: u64) -> Result<(), StoreError> {
         if let Some(end) = self.entry_end(index)? {
             self.deletable.fetch_max(end, Ordering::AcqRel);
@@ -236,8 +241,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Whether frames of this total size can be received now. False if the disk is full or too many bytes wait to be
-    /// written.
+    /// Whether frames of this total size can be received now. False if the disk is full or too many
+    /// bytes wait to be written.
     pub fn has_capacity(&self, bytes: u64) -> bool {
         // Each frame can start a new file, after padding that is at most as long as the frame.
         !self.stalled.load(Ordering::Acquire)
@@ -246,8 +251,8 @@ impl MessageStore {
                 .is_ok()
     }
 
-    /// Appends an entry without messages on behalf of the leader's broker. Like entries of `append`, it needs an open
-    /// gate and is stamped. Call [`MessageStore::drive`] afterwards.
+    /// Appends an entry without messages on behalf of the leader's broker. Like entries of
+    /// `append`, it needs an open gate and is stamped. Call [`MessageStore::drive`] afterwards.
     pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
         self.check_writable(AppendPriority::Essential, || body.len())?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -262,8 +267,8 @@ impl MessageStore {
         Ok(frame)
     }
 
-    /// Appends a frame that was received from the leader, at the same position as in the leader's log. Call
-    /// [`MessageStore::drive`] afterwards.
+    /// Appends a frame that was received from the leader, at the same position as in the leader's
+    /// log. Call [`MessageStore::drive`] afterwards.
     pub fn append_received(&self, frame: &RaftFrame, bytes: &[u8]) -> Result<(), PutError> {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -298,8 +303,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Checks that the store has not failed. A full disk is accepted, because the entry can wait in memory until there
-    /// is space.
+    /// Checks that the store has not failed. A full disk is accepted, because the entry can wait in
+    /// memory until there is space.
     fn check_not_poisoned(&self) -> Result<(), PutError> {
         match self.writable() {
             Err(NotWritableReason::DiskFull(_)) | Ok(()) => Ok(()),
@@ -315,8 +320,8 @@ impl MessageStore {
         Ok(len as u64)
     }
 
-    /// Removes this entry and all later ones, which must not be committed. The gate must be closed. The change is
-    /// durable when the function returns.
+    /// Removes this entry and all later ones, which must not be committed. The gate must be closed.
+    /// The change is durable when the function returns.
     pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
         let Some(frame) = self.frame(index)? else {
             return if index > self.last_entry().index {
@@ -331,8 +336,8 @@ impl MessageStore {
             return Err(StoreError::Invalid(format!("entry {index} is committed")));
         }
         self.follow_log()?;
-        // Also remove padding after the previous entry. The position of the next frame must depend only on that entry,
-        // or the members' logs would differ.
+        // Also remove padding after the previous entry. The position of the next frame must depend
+        // only on that entry, or the members' logs would differ.
         let cut = match self.entry_end(index - 1)? {
             Some(end) if end >= self.confirm_offset() => end,
             _ => frame.position,
@@ -340,7 +345,8 @@ impl MessageStore {
         if !self.truncate_unconfirmed(cut)? {
             return Ok(());
         }
-        // Sync the cut. Otherwise the removed entries could reappear after a power cut, next to the new ones.
+        // Sync the cut. Otherwise the removed entries could reappear after a power cut, next to the
+        // new ones.
         let synced = match self.log.at(cut) {
             Some(segment) => self.log.sync(&segment),
             None => Ok(()),
@@ -355,8 +361,9 @@ impl MessageStore {
             })
     }
 
-    /// Cuts the log at `position`, above which nothing is visible. So queues and index need no change. Returns whether
-    /// files were cut; data that was not written yet is only removed from memory.
+    /// Cuts the log at `position`, above which nothing is visible. So queues and index need no
+    /// change. Returns whether files were cut; data that was not written yet is only removed from
+    /// memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flushing.lock();
         let _writer = self.writer.lock();
@@ -390,8 +397,9 @@ impl MessageStore {
         Ok(on_file)
     }
 
-    /// Replaces the whole log, because the leader no longer has its next entries. The new log continues after `entry`,
-    /// at `position`, which must be the start of a segment. Queues and index are emptied.
+    /// Replaces the whole log, because the leader no longer has its next entries. The new log
+    /// continues after `entry`, at `position`, which must be the start of a segment. Queues and
+    /// index are emptied.
     pub fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
         let table = self.table()?;
         self.close_gate();

@@ -1,4 +1,5 @@
-//! Functions for replication and Raft: cutting the log, starting it at another position, and reading its raw bytes.
+//! Functions for replication and Raft: cutting the log, starting it at another position, and
+//! reading its raw bytes.
 
 use super::*;
 use crate::recovery::ignore_disk_full;
@@ -7,7 +8,8 @@ use crate::recovery::ignore_disk_full;
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
-    /// Cuts the log at `position`, which must be the border of a record. Queues and index are cut too.
+    /// Cuts the log at `position`, which must be the border of a record. Queues and index are cut
+    /// too.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
         let until = Instant::now() + TRUNCATION_TIMEOUT;
@@ -45,8 +47,8 @@ impl MessageStore {
         state.pending.clear();
         writer.batch.clear();
         writer.unconfirmed.retain(|a| a.phy_offset < position);
-        // Cut queues and index before the log. After a crash in between, the log is longer than they are, which
-        // recovery repairs.
+        // Cut queues and index before the log. After a crash in between, the log is longer than
+        // they are, which recovery repairs.
         remove_queue_table(&self.config)?;
         let last_phy = self.queues.truncate_to(position)?.unwrap_or(u64::MAX);
         if let Some(index) = &self.index {
@@ -99,8 +101,8 @@ impl MessageStore {
             .map_err(|e| StoreError::io("write", path, e))
     }
 
-    /// Makes the log of an empty store start at `position`, which must be the start of a segment. Used by a slave whose
-    /// master no longer has the beginning of its log.
+    /// Makes the log of an empty store start at `position`, which must be the start of a segment.
+    /// Used by a slave whose master no longer has the beginning of its log.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _writer = self.writer.lock();
         let mut state = self.append.lock();
@@ -144,8 +146,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Reads raw bytes from `position` up to `written`, but not beyond the end of the segment. Padding is read as
-    /// zeros. Returns how many bytes were appended to `out`.
+    /// Reads raw bytes from `position` up to `written`, but not beyond the end of the segment.
+    /// Padding is read as zeros. Returns how many bytes were appended to `out`.
     pub fn read_range(
         &self,
         position: u64,
@@ -222,16 +224,17 @@ impl MessageStore {
         self.ring.oldest()
     }
 
-    /// Requests a sync of everything that is written now, also with ASYNC_FLUSH. Does not wait. Requests at the same
-    /// time share one sync.
+    /// Requests a sync of everything that is written now, also with ASYNC_FLUSH. Does not wait.
+    /// Requests at the same time share one sync.
     pub fn request_flush(&self) {
         if self.flushed() < self.written() {
             self.flush_wanted.request(&self.signals.flush);
         }
     }
 
-    /// Returns start and end of each record in `from..to`. A record must start at `from`. A blank record counts with
-    /// its first eight bytes, and the next record then starts in the next segment. Reads from disk, so it may block.
+    /// Returns start and end of each record in `from..to`. A record must start at `from`. A blank
+    /// record counts with its first eight bytes, and the next record then starts in the next
+    /// segment. Reads from disk, so it may block.
     pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
         let to = to.min(self.written());

@@ -1,5 +1,5 @@
-//! Writing: one thread at a time writes the ring's new content to the files, adds the messages to queues and index, and
-//! calls the listeners.
+//! Writing: one thread at a time writes the ring's new content to the files, adds the messages to
+//! queues and index, and calls the listeners.
 
 use super::*;
 
@@ -7,11 +7,11 @@ use super::*;
 const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
 
 impl MessageStore {
-    /// Writes everything that is waiting, adds it to queues and index, and calls the listeners. If another thread is
-    /// doing this already, returns at once.
+    /// Writes everything that is waiting, adds it to queues and index, and calls the listeners. If
+    /// another thread is doing this already, returns at once.
     ///
-    /// If other threads keep appending, the caller would write for them without end, while its own connections wait. So
-    /// after some rounds a thread of the store takes over.
+    /// If other threads keep appending, the caller would write for them without end, while its own
+    /// connections wait. So after some rounds a thread of the store takes over.
     pub fn drive(&self) {
         if !self.drive_rounds(MAX_ROUNDS) {
             self.signals.write.raise();
@@ -44,8 +44,8 @@ impl MessageStore {
         let written = self.written.load(Ordering::Acquire);
         let (end, timestamp) = {
             let mut state = self.append.lock();
-            // If the last round failed because the disk was full, its batch is still there. Add the new records after
-            // it.
+            // If the last round failed because the disk was full, its batch is still there. Add the
+            // new records after it.
             if writer.batch.is_empty() {
                 std::mem::swap(&mut writer.batch, &mut state.pending);
             } else {
@@ -109,8 +109,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// If the disk is full, the bytes stay in the ring and are written later. After any other error the store fails
-    /// permanently.
+    /// If the disk is full, the bytes stay in the ring and are written later. After any other error
+    /// the store fails permanently.
     pub(super) fn write_failed(&self, error: StoreError) {
         if error.is_disk_full() {
             *self.disk_full.lock() = Some(error_chain(&error));

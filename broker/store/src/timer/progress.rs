@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::upstream::TimerCheckpoint;
-use crate::record::i64_at;
-use crate::slot_file::SlotFile;
+use crate::commit_log::record::i64_at;
+use crate::fs::slot_file::SlotFile;
 
 /// The three fields belong together. A broker that continues from here delivers each message once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimerProgress {
-    /// Records below `queue_offset` that are due before this time are delivered. All others below `queue_offset` are in
-    /// the index.
+    /// Records below `queue_offset` that are due before this time are delivered. All others below
+    /// `queue_offset` are in the index.
     pub read_time_ms: i64,
     /// Records that are due exactly at `read_time_ms` are delivered up to this position in the log.
     pub delivered_below: u64,
@@ -49,12 +49,12 @@ impl TimerProgress {
     }
 }
 
-/// Each file contains the progress and a copy of `config/timercheck`. If the copy differs from that file, Apache's
-/// broker has used the store since then.
+/// Each file contains the progress and a copy of `config/timercheck`. If the copy differs from that
+/// file, Apache's broker has used the store since then.
 const NEWEST_LEN: usize = TimerProgress::LEN + TimerCheckpoint::LEN;
 
-/// The content for the file `newest` of a copy of the store: the progress that is in the file `synced`, if there is any.
-/// Its delivered messages are on disk.
+/// The content for the file `newest` of a copy of the store: the progress that is in the file
+/// `synced`, if there is any. Its delivered messages are on disk.
 pub fn synced_timer_progress(synced: &Path) -> Option<Vec<u8>> {
     let bytes = SlotFile::read(synced).ok()??;
     (bytes.len() == NEWEST_LEN).then_some(bytes)
@@ -68,7 +68,8 @@ pub struct TimerProgressFiles {
 }
 
 impl TimerProgressFiles {
-    /// Opens the files. Returns the stored progress, unless Apache's broker has used the store since then.
+    /// Opens the files. Returns the stored progress, unless Apache's broker has used the store
+    /// since then.
     pub fn open(
         dir: &Path,
         power_lost: bool,
@@ -119,7 +120,8 @@ impl TimerProgressFiles {
         self.newest.write_all_at(&self.content(progress), 0)
     }
 
-    /// Stores the progress for the case of a power cut. The index and the delivered messages must already be on disk.
+    /// Stores the progress for the case of a power cut. The index and the delivered messages must
+    /// already be on disk.
     pub fn sync(&mut self, progress: &TimerProgress) -> io::Result<()> {
         let content = self.content(progress);
         self.synced.save(&content)

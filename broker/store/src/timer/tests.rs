@@ -52,7 +52,8 @@ fn steps() -> impl Strategy<Value = Vec<TimerOp>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// The index against a set: whatever is added, copied, delivered and killed, each message comes once and in order.
+    /// The index against a set: whatever is added, copied, delivered and killed, each message comes
+    /// once and in order.
     #[test]
     fn each_message_comes_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
@@ -109,7 +110,8 @@ proptest! {
         }
     }
 
-    /// What is written for upstream is read back whole; what is due beyond its window lies in an earlier slot.
+    /// What is written for upstream is read back whole; what is due beyond its window lies in an
+    /// earlier slot.
     #[test]
     fn the_files_of_upstream_hold_what_waits(minutes in prop::collection::vec(0..5000_i64, 0..60)) {
         let dir = tempfile::tempdir().unwrap();

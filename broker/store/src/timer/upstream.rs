@@ -1,5 +1,5 @@
-//! The files of upstream's timer wheel. Our broker reads them when it takes over a store, and writes them when it
-//! stops, so that Apache's broker can continue.
+//! The files of upstream's timer wheel. Our broker reads them when it takes over a store, and
+//! writes them when it stops, so that Apache's broker can continue.
 //!
 //! | file | content |
 //! |---|---|
@@ -16,10 +16,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::{TimerIndex, TimerProgress, TimerRecordKind, TimerUnit};
-use crate::disk::read_full_at;
-use crate::record::{BLANK_MAGIC, i32_at, i64_at};
-use crate::segment::{file_name, numbered_files};
-use crate::slot_file::replace_file;
+use crate::commit_log::record::{BLANK_MAGIC, i32_at, i64_at};
+use crate::commit_log::segment::{file_name, numbered_files};
+use crate::fs::disk::read_full_at;
+use crate::fs::slot_file::replace_file;
 
 /// Twice the seconds of seven days.
 const SLOTS: i64 = 604_800 * 2;
@@ -30,7 +30,8 @@ const UNIT_AND_END: u64 = 68;
 const MAGIC: i32 = 1;
 const MAGIC_ROLL: i32 = 2;
 const MAGIC_DELETE: i32 = 4;
-/// Upstream's values of `timerPrecisionMs`. The time of a slot counts in this unit (`TimerWheel.putSlot`), and no file says which it is.
+/// Upstream's values of `timerPrecisionMs`. The time of a slot counts in this unit
+/// (`TimerWheel.putSlot`), and no file says which it is.
 const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
@@ -92,15 +93,16 @@ pub struct TimerExportParams {
     pub now_ms: i64,
     /// `timerPrecisionMs`.
     pub precision_ms: i64,
-    /// `timerRollWindowSlot`. Messages that are due later are in an earlier slot; from there Apache's broker copies
-    /// them.
+    /// `timerRollWindowSlot`. Messages that are due later are in an earlier slot; from there
+    /// Apache's broker copies them.
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`. Only used if the store has no timer log yet.
     pub file_size: u64,
-    /// Position and size of the last record in the index. Apache's broker takes its progress from the last unit of the
-    /// timer log.
+    /// Position and size of the last record in the index. Apache's broker takes its progress from
+    /// the last unit of the timer log.
     pub last_record: Option<(u64, u32)>,
-    /// Records from this position on are not written, because Apache's broker will read them itself.
+    /// Records from this position on are not written, because Apache's broker will read them
+    /// itself.
     pub below: u64,
 }
 
@@ -136,8 +138,8 @@ impl UpstreamTimerFiles {
         }
     }
 
-    /// Returns the messages that Apache's broker has not delivered, and the time before which all are delivered.
-    /// `from_record` reads a record of the timer topic.
+    /// Returns the messages that Apache's broker has not delivered, and the time before which all
+    /// are delivered. `from_record` reads a record of the timer topic.
     pub fn read(
         &self,
         read_time_ms: i64,
@@ -249,7 +251,8 @@ impl UpstreamTimerFiles {
         Ok(())
     }
 
-    /// Replaces the files with new ones for the waiting messages of the index. Returns the new checkpoint.
+    /// Replaces the files with new ones for the waiting messages of the index. Returns the new
+    /// checkpoint.
     pub fn write(
         &self,
         index: &TimerIndex,
@@ -315,7 +318,8 @@ impl UpstreamTimerFiles {
         let flushed = log.finish()?;
         self.write_wheel(&slots)?;
         let before = self.checkpoint()?.unwrap_or_default();
-        // No message is due before the first slot, so Apache's broker need not check the slots before.
+        // No message is due before the first slot, so Apache's broker need not check the slots
+        // before.
         let first = slots.keys().next().map_or(now, |time| time * precision);
         let checkpoint = TimerCheckpoint {
             read_time_ms: progress.read_time_ms.max(first.min(now)),
@@ -352,8 +356,8 @@ impl UpstreamTimerFiles {
 }
 
 impl TimerExportParams {
-    /// The slot of a message, and whether Apache's broker has to copy the message from there (upstream
-    /// `TimerMessageStore.doEnqueue`).
+    /// The slot of a message, and whether Apache's broker has to copy the message from there
+    /// (upstream `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {
         let window = self.roll_window_slots * self.precision_ms;
         let beyond = due_ms - now - window;
@@ -374,7 +378,8 @@ struct TimerWheelSlot {
     first: i64,
 }
 
-/// The slots are at most some days ahead of the read time, so the unit with the nearest result is the right one.
+/// The slots are at most some days ahead of the read time, so the unit with the nearest result is
+/// the right one.
 fn precision_of(slots: &[TimerWheelSlot], read_time_ms: i64) -> i64 {
     let newest = slots.iter().map(|slot| slot.time).max().unwrap_or(0);
     PRECISIONS_MS

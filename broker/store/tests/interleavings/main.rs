@@ -1,6 +1,6 @@
-//! Tests of the combining_lock, the ring, the signals and the waiters with the loom library. It runs each test with all
-//! possible orders of the threads' steps, up to a limited number of preemptions. `LOOM_MAX_PREEMPTIONS` raises this
-//! limit.
+//! Tests of the combining lock, the ring, the signals and the waiters with the loom library. It
+//! runs each test with all possible orders of the threads' steps, up to a limited number of
+//! preemptions. `LOOM_MAX_PREEMPTIONS` raises this limit.
 
 #![allow(clippy::unwrap_used)] // a panic is how a test fails
 
@@ -8,28 +8,26 @@
 mod sync;
 
 #[allow(dead_code)]
-#[path = "../../src/combining_lock.rs"]
+#[path = "../../src/sync/combining_lock.rs"]
 mod combining_lock;
 #[allow(dead_code)]
-#[path = "../../src/ring.rs"]
+#[path = "../../src/commit_log/ring.rs"]
 mod ring;
 #[allow(dead_code)]
-#[path = "../../src/signal.rs"]
+#[path = "../../src/sync/signal.rs"]
 mod signal;
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../src/waiters.rs"]
+#[path = "../../src/sync/waiters.rs"]
 mod waiters;
 
 use std::time::Duration;
 
-use loom::thread;
-
 use combining_lock::CombiningLock;
+use loom::thread;
 use ring::LogRing;
 use signal::{WakeRequest, WakeSignal};
-use waiters::WatermarkWaiters;
-
 use sync::{Arc, AtomicBool, AtomicU64, CHUNK, Mutex, Ordering};
+use waiters::WatermarkWaiters;
 
 const MAX_PREEMPTIONS: usize = 3;
 
@@ -167,7 +165,8 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
             let ring = ring.clone();
             thread::spawn(move || {
                 let mut cursor = ring.cursor();
-                // At the second read, the ring may have reused the memory of the chunk that the cursor still holds.
+                // At the second read, the ring may have reused the memory of the chunk that the
+                // cursor still holds.
                 for (from, to) in [(1, 4), (2, 3)] {
                     let mut at = from;
                     let whole = cursor.read(from, to, |piece| {
@@ -276,8 +275,8 @@ fn a_wake_up_before_the_sleep_counts() {
     });
 }
 
-/// Each response waits for the end position of its message. The writer raises the watermark and then releases the
-/// answers.
+/// Each response waits for the end position of its message. The writer raises the watermark and
+/// then releases the answers.
 #[test]
 fn every_answer_is_given_once() {
     every_order(|| {
@@ -291,7 +290,8 @@ fn every_answer_is_given_once() {
             written: AtomicU64::new(0),
             given: AtomicU64::new(0),
         });
-        // The responses are different digits of the sum, so a missing or repeated response is visible.
+        // The responses are different digits of the sum, so a missing or repeated response is
+        // visible.
         let give = |shared: &SharedModelState, response| {
             shared.given.fetch_add(response, Ordering::AcqRel)
         };
@@ -321,8 +321,8 @@ fn every_answer_is_given_once() {
     });
 }
 
-/// When the store fails, it first sets a flag and then fails all waiting responses. A sender first queues its response and
-/// then checks the flag.
+/// When the store fails, it first sets a flag and then fails all waiting responses. A sender first
+/// queues its response and then checks the flag.
 #[test]
 fn no_answer_waits_for_a_log_that_has_failed() {
     every_order(|| {

@@ -216,7 +216,8 @@ pub(crate) fn bodies(
     all
 }
 
-/// Stops a store as if its process had been killed: nothing is synced. Waits until its threads have ended too.
+/// Stops a store as if its process had been killed: nothing is synced. Waits until its threads have
+/// ended too.
 pub(crate) fn crash(store: Arc<MessageStore>) {
     let lock = store.config().root.join("lock");
     drop(store);

@@ -1,5 +1,5 @@
-//! Overwrites random parts of a store's files. The store must either open or report an error. If it opens, all reads
-//! must end and new messages must be accepted.
+//! Overwrites random parts of a store's files. The store must either open or report an error. If it
+//! opens, all reads must end and new messages must be accepted.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -170,8 +170,8 @@ fn a_damaged_record_is_never_served_and_costs_no_other() {
     };
     let (all, positions) = first_bytes();
     assert_eq!(all, [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]);
-    // Each record is read successfully before it is damaged. The damaged parts are its size, magic, position, body
-    // length and body.
+    // Each record is read successfully before it is damaged. The damaged parts are its size, magic,
+    // position, body length and body.
     let log = dir.path().join("commitlog").join(format!("{:020}", 0));
     let log = fs::OpenOptions::new().read(true).write(true).open(log);
     let log = log.unwrap();

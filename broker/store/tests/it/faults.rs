@@ -157,7 +157,8 @@ fn appends_go_on_while_a_sync_stalls() {
         put(&store, "t", 0, b"y");
     }
     assert!(store.flushed() < first.end);
-    // Many more than one message, so nobody waited for the sync. The exact number depends on the machine's load.
+    // Many more than one message, so nobody waited for the sync. The exact number depends on the
+    // machine's load.
     assert!(store.max_offset("t", 0) > 50);
     disk.sync.store(0, Ordering::SeqCst);
     assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
@@ -195,8 +196,8 @@ fn too_much_unflushed_is_answered_busy() {
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
 }
 
-/// If the disk of a group's member is full, it must refuse entries of the leader, still accept entries without
-/// messages, and be able to remove entries that it could not write.
+/// If the disk of a group's member is full, it must refuse entries of the leader, still accept
+/// entries without messages, and be able to remove entries that it could not write.
 #[test]
 fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can_be_cut() {
     let dir = tempfile::tempdir().unwrap();

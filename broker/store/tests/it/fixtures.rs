@@ -1,5 +1,5 @@
-//! Opens stores that were written by Apache RocketMQ 4.9.7 and 5.3.3 and then stopped or killed. The files
-//! `*.expect.json` contain their content as another program read it.
+//! Opens stores that were written by Apache RocketMQ 4.9.7 and 5.3.3 and then stopped or killed.
+//! The files `*.expect.json` contain their content as another program read it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -206,8 +206,8 @@ fn what_a_lost_leader_appended_is_rolled_back_with_its_queue_offsets() {
     assert!(old.truncate_from(old.last_entry().index + 1).is_ok());
 }
 
-/// The position of the next entry must depend only on the last one. This must also hold if the removed or damaged entry
-/// had started a new file.
+/// The position of the next entry must depend only on the last one. This must also hold if the
+/// removed or damaged entry had started a new file.
 #[test]
 fn padding_goes_with_the_entry_that_it_was_made_for() {
     for torn in [false, true] {
@@ -324,8 +324,8 @@ fn lead_again(store: &MessageStore, term: u64) {
     lead(store, term);
 }
 
-/// A clock that is much later than the files' times. It also counts how often retention runs, because each run reads
-/// the hour.
+/// A clock that is much later than the files' times. It also counts how often retention runs,
+/// because each run reads the hour.
 #[derive(Default)]
 struct RetentionCountingClock(AtomicU64);
 
@@ -523,7 +523,8 @@ fn the_log_of_one_mode_is_refused_in_the_other() {
     assert!(refused(framed(plain.path())).contains("without enableDLegerCommitLog"));
 }
 
-/// After a power cut that damaged the end of the log, recovery starts reading where queues and index were last synced.
+/// After a power cut that damaged the end of the log, recovery starts reading where queues and
+/// index were last synced.
 #[test]
 fn a_restart_after_a_power_cut_reads_the_tail_alone() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Compares the log of a dledger group's member with a plain `Vec`, after random appends, cuts, commits, restarts,
-//! failed syncs and power cuts.
+//! Compares the log of a dledger group's member with a plain `Vec`, after random appends, cuts,
+//! commits, restarts, failed syncs and power cuts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -88,7 +88,8 @@ fn clock() -> Arc<TestClock> {
     TestClock::at(4_000_000_000_000)
 }
 
-/// Position of the next entry. It never crosses the end of a file, and a blank record must fit after it.
+/// Position of the next entry. It never crosses the end of a file, and a blank record must fit
+/// after it.
 fn place(end: u64, len: u64, segment: u64) -> u64 {
     let rest = segment - end % segment;
     if len + 8 <= rest { end } else { end + rest }
@@ -145,7 +146,8 @@ impl ModelMember {
         self.commit(self.committed);
     }
 
-    /// Stops the store as if it had been killed. Returns the committed position that was known then.
+    /// Stops the store as if it had been killed. Returns the committed position that was known
+    /// then.
     fn crash(&mut self) -> u64 {
         let committed = self.committed_position();
         self.durable = self.durable.max(self.store().flushed());

@@ -1,4 +1,5 @@
-//! Tests of functions for replication and Raft (raw bytes, ranges, cutting the log), and of retention.
+//! Tests of functions for replication and Raft (raw bytes, ranges, cutting the log), and of
+//! retention.
 
 use std::fs;
 use std::sync::Arc;
@@ -55,7 +56,8 @@ fn a_copy_in_chunks_of_any_size_is_byte_for_byte_the_same_and_can_take_over() {
             slave.query("t", "k3", 9, 0, i64::MAX).records,
             master.query("t", "k3", 9, 0, i64::MAX).records
         );
-        // Compare only files with content. Each store creates its next file in the background, at a different time.
+        // Compare only files with content. Each store creates its next file in the background, at a
+        // different time.
         for start in (0..master.written()).step_by(16 << 10) {
             let read = |dir: &tempfile::TempDir| {
                 fs::read(dir.path().join(format!("commitlog/{start:020}"))).unwrap()
@@ -271,7 +273,8 @@ fn a_damaged_queue_comes_back_from_the_log() {
     drop(store);
     let files = dir.path().join("consumequeue/t");
     let damages: [&dyn Fn(); 8] = [
-        // A shorter file, whose length is still a multiple of the unit size. It must not change the queue's file size.
+        // A shorter file, whose length is still a multiple of the unit size. It must not change the
+        // queue's file size.
         &|| {
             for queue in ["0", "1"] {
                 let file = fs::OpenOptions::new()
@@ -440,7 +443,8 @@ fn index_files_are_deleted_while_queries_read_them() {
     wait(|| fs::read_dir(dir.path().join("index")).unwrap().count() < 20);
 }
 
-/// With SYNC_FLUSH, a background thread writes zeros after the end of the log. They must never overwrite messages.
+/// With SYNC_FLUSH, a background thread writes zeros after the end of the log. They must never
+/// overwrite messages.
 #[test]
 fn zeroing_ahead_never_meets_the_writer() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! A million messages in ten thousand queues: the store is killed and opened again. `bench compare` measures the same
-//! with a whole broker, and can do it with a hundred million messages.
+//! A million messages in ten thousand queues: the store is killed and opened again. `bench compare`
+//! measures the same with a whole broker, and can do it with a hundred million messages.
 
 use std::path::Path;
 use std::time::Instant;

@@ -54,7 +54,8 @@ fn offset_of_second(store: &MessageStore, second: usize) -> i64 {
     store.offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
 }
 
-/// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in the responses.
+/// Returns the messages that a consumer gets if it starts at `offset` and follows the offsets in
+/// the responses.
 fn consume(store: &MessageStore, mut offset: i64) -> Vec<usize> {
     let mut seen = Vec::new();
     while offset < store.max_offset("t", 0) {
@@ -209,7 +210,8 @@ fn without_its_last_files_the_log_goes_on_where_it_ends() {
             .filter(|(begin, _)| *begin < 5 * SEGMENT)
             .count();
         let store = reopen(dir.path());
-        // If the store was killed immediately, it had not saved the log's end yet, so the loss cannot be detected.
+        // If the store was killed immediately, it had not saved the log's end yet, so the loss
+        // cannot be detected.
         assert!(!clean || store.last_shutdown() == store::LastShutdown::PowerLost);
         assert_eq!(consume(&store, 0), Vec::from_iter(0..left));
         let next = put(&store, "t", 0, message(left).as_bytes());

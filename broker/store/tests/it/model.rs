@@ -24,8 +24,9 @@ enum StoreOp {
     Flush,
     Stop,
     Kill,
-    /// Simulates a power cut. From a random point after the flushed position on, the log is lost, either completely or
-    /// `hole` bytes of it. Random entries of queues and index that were not synced are lost too.
+    /// Simulates a power cut. From a random point after the flushed position on, the log is lost,
+    /// either completely or `hole` bytes of it. Random entries of queues and index that were not
+    /// synced are lost too.
     PowerCut {
         point: u32,
         hole: Option<u16>,
@@ -80,7 +81,8 @@ fn marked(root: &Path) -> u64 {
     fs::read(root.join("flushed")).map_or(0, |bytes| i64_at(&bytes, FLUSHED_AT) as u64)
 }
 
-/// `floors` are the lowest offsets at which the queues may continue after all their messages were deleted.
+/// `floors` are the lowest offsets at which the queues may continue after all their messages were
+/// deleted.
 fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     store.check_invariants();
     assert_eq!(store.written(), store.appended());
@@ -151,7 +153,8 @@ fn files(dir: &Path, out: &mut Vec<std::path::PathBuf>) {
     }
 }
 
-/// Removes data that was in the page cache but not on disk. Returns the position where the log is damaged.
+/// Removes data that was in the page cache but not on disk. Returns the position where the log is
+/// damaged.
 fn lose(
     root: &Path,
     flushed: u64,
@@ -165,7 +168,8 @@ fn lose(
     let offsets = root.join("offsets");
     let mut bytes = fs::read(&offsets).unwrap_or_default();
     if bytes.len() == 108 {
-        // After a restart the saved position can be lower, but what was synced before is still on disk.
+        // After a restart the saved position can be lower, but what was synced before is still on
+        // disk.
         *queues_synced = (*queues_synced).max(i64_at(&bytes, 72) as u64);
         // Simulate a restart of the machine by changing the boot id.
         bytes[48..56].copy_from_slice(&seed.to_be_bytes());
@@ -192,8 +196,8 @@ fn lose(
     let Some(first) = (!lost.is_empty()).then(|| lost[point as usize % lost.len()]) else {
         return u64::MAX;
     };
-    // The damage starts inside the record, but before its properties. These have no checksum, so zeros in them could
-    // not be detected.
+    // The damage starts inside the record, but before its properties. These have no checksum, so
+    // zeros in them could not be detected.
     const PROPERTIES: u64 = 16;
     let mut at = first.phy_offset + u64::from(point) % (first.end - first.phy_offset - PROPERTIES);
     let damaged = at;
@@ -288,10 +292,12 @@ fn run(ops: Vec<StoreOp>) {
                 store = open_at(small(root), clock.clone());
             }
             StoreOp::PowerCut { point, hole, seed } => {
-                // After a kill `flushed` can start lower, but what was synced before is still on disk.
+                // After a kill `flushed` can start lower, but what was synced before is still on
+                // disk.
                 durable = durable.max(store.flushed());
                 crash(store);
-                // A sync may have finished while the store stopped. Its data survives the power cut.
+                // A sync may have finished while the store stopped. Its data survives the power
+                // cut.
                 durable = durable.max(marked(root));
                 let flushed = durable;
                 let damaged = lose(root, flushed, &mut queues_synced, &model, point, hole, seed);
@@ -418,8 +424,8 @@ fn a_power_cut_after_retention_took_all_of_a_queue() {
     ]);
 }
 
-/// A queue that was rebuilt at its first access must be synced before retention deletes the records that it was rebuilt
-/// from.
+/// A queue that was rebuilt at its first access must be synced before retention deletes the records
+/// that it was rebuilt from.
 #[test]
 fn a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
     for nth in 0..3 {
@@ -439,8 +445,8 @@ fn a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
     }
 }
 
-/// The index can contain entries of records that were cut from the log. They must not be mistaken for starts of new
-/// records.
+/// The index can contain entries of records that were cut from the log. They must not be mistaken
+/// for starts of new records.
 #[test]
 fn a_power_cut_after_a_truncation() {
     let append = |sizes: &[usize], keys| append_to(0, sizes, keys);

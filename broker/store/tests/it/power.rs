@@ -17,10 +17,11 @@ use crate::common::*;
 const PAGE: u64 = 4096;
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Simulates a disk whose writes fail. It remembers the content on disk of each page that differs in the page cache.
+/// Simulates a disk whose writes fail. It remembers the content on disk of each page that differs
+/// in the page cache.
 ///
-/// As in Linux, a page counts as clean after its write failed. As in ext4, such a page never reaches the disk unless it
-/// is removed from the page cache first.
+/// As in Linux, a page counts as clean after its write failed. As in ext4, such a page never
+/// reaches the disk unless it is removed from the page cache first.
 #[derive(Default)]
 pub(crate) struct TornDisk {
     pub(crate) fails: AtomicBool,
@@ -172,7 +173,8 @@ fn what_a_failed_sync_left_in_memory_alone_does_not_count_as_flushed_after_a_res
     drop(store);
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, config(dir.path()));
-    // With ASYNC_FLUSH, producers may have got a response for data that is now lost, so this must count as a power loss.
+    // With ASYNC_FLUSH, producers may have got a response for data that is now lost, so this must
+    // count as a power loss.
     assert_eq!(store.last_shutdown(), LastShutdown::PowerLost);
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
     assert!(store.wait_flushed(torn.end, LIMIT));
@@ -278,8 +280,8 @@ fn that_a_store_is_open_is_on_disk_before_anything_is_taken() {
     }
 }
 
-/// A power cut can lose a page of a queue and keep later ones. The old units on these later pages must not become
-/// visible when the queue grows again and retention has deleted their records.
+/// A power cut can lose a page of a queue and keep later ones. The old units on these later pages
+/// must not become visible when the queue grows again and retention has deleted their records.
 #[test]
 fn units_behind_a_gap_never_come_back() {
     let dir = tempfile::tempdir().unwrap();

@@ -96,8 +96,8 @@ async fn broadcasting_members_are_not_told() {
     first.heartbeat(&heartbeat).await;
     heartbeat.client_id = "c2".to_owned();
     second.heartbeat(&heartbeat).await;
-    // A request to a consumer of a clustering group follows. It arrives after anything that was sent to the first
-    // group.
+    // A request to a consumer of a clustering group follows. It arrives after anything that was
+    // sent to the first group.
     first.heartbeat(&consumer("c1", "G", &["T"])).await;
     first
         .until_asked(code::NOTIFY_CONSUMER_IDS_CHANGED, 1)
@@ -281,7 +281,8 @@ async fn requests_in_hand_have_a_bound_of_memory() {
         ..RemotingCommand::request(code::GET_CONSUMER_RUNNING_INFO)
     }
     .with_body(vec![b'x'; 15 * 1024 * 1024]);
-    // Four such requests reach the limit while the client does not answer. Further ones are refused at once.
+    // Four such requests reach the limit while the client does not answer. Further ones are refused
+    // at once.
     let address = rig.broker.state.node.listen_address().to_string();
     let mut answers = tokio::task::JoinSet::new();
     for _ in 0..6 {
@@ -346,7 +347,8 @@ async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
     rig.stop().await;
 }
 
-/// The C++ client sends enums as numbers and numbers as text, in heartbeats and in locks of ordered consumers.
+/// The C++ client sends enums as numbers and numbers as text, in heartbeats and in locks of ordered
+/// consumers.
 #[tokio::test]
 async fn the_cpp_clients_json_is_understood() {
     let rig = TestCluster::start().await;

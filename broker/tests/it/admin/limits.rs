@@ -1,4 +1,5 @@
-//! A broker at its limits: disks that fail, fill up or hang, too many requests in flight, readers far behind.
+//! A broker at its limits: disks that fail, fill up or hang, too many requests in flight, readers
+//! far behind.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -6,10 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use broker::config::FlushDiskType;
+use config::broker::FlushDiskType;
 use protocol::body::ConsumeType;
-use protocol::message;
-use protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::{RemotingCommand, message, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;
@@ -193,7 +193,8 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
         let metrics = probe(port, "/metrics").await;
         assert_eq!(metric(&metrics, "rocketmq_store_poisoned", &[]), Some(0.0));
 
-        // These sends wait during the failure: the sync hangs until all of them are written, and then fails.
+        // These sends wait during the failure: the sync hangs until all of them are written, and
+        // then fails.
         const WAITING: usize = 8;
         disk.sync.store(STALL, Ordering::SeqCst);
         let mut waiting = tokio::task::JoinSet::new();
@@ -336,7 +337,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         });
     };
     let known = || rig.broker.state.acks.waiting() + responses.1.load(Ordering::SeqCst);
-    // One connection sends until it is refused. The next connection is accepted, because this limit is per connection.
+    // One connection sends until it is refused. The next connection is accepted, because this limit
+    // is per connection.
     for connection in 0..3 {
         let client = Arc::new(rig.client());
         let refused = responses.1.load(Ordering::SeqCst);

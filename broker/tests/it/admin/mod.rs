@@ -1,5 +1,6 @@
-//! Administrative requests, sent over real sockets to a broker in this process. The structure of responses is compared
-//! with recorded responses of Apache's broker (`fixtures/`, one for each request code).
+//! Administrative requests, sent over real sockets to a broker in this process. The structure of
+//! responses is compared with recorded responses of Apache's broker (`fixtures/`, one for each
+//! request code).
 
 mod clients;
 mod config;

@@ -173,7 +173,8 @@ async fn progress_of_a_group_in_the_recorded_shapes() {
     );
 
     rig.admin.create_group("H").await;
-    // For each queue the smallest offset of all groups but some; the largest number where the compared group is behind it.
+    // For each queue the smallest offset of all groups but some; the largest number where the
+    // compared group is behind it.
     for (filtered, commits, offset) in [("", 1, "1"), ("H", 1, "9223372036854775807")] {
         let fields = [("consumerGroup", "H"), ("topic", "T"), ("queueId", "0")];
         let commits = commits.to_string();

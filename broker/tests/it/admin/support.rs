@@ -38,7 +38,7 @@ impl TestCluster {
     ) -> Self {
         let mut config = config_in(&directory);
         change(&mut config);
-        Self::start_as(directory, config.validate().unwrap()).await
+        Self::start_as(directory, BrokerSettings::new(config).unwrap()).await
     }
 
     /// Starts with the text of a `-c` file, to which the broker may write.
@@ -48,7 +48,7 @@ impl TestCluster {
         std::fs::write(&path, text).unwrap();
         let mut config = config_in(&directory);
         config.apply_file(&path, text.as_bytes()).unwrap();
-        let mut settings = config.validate().unwrap();
+        let mut settings = BrokerSettings::new(config).unwrap();
         settings.config_path = Some(path);
         Self::start_as(directory, settings).await
     }
@@ -61,7 +61,7 @@ impl TestCluster {
     ) -> Self {
         let mut config = config_in(&directory);
         change(&mut config);
-        let settings = config.validate().unwrap();
+        let settings = BrokerSettings::new(config).unwrap();
         Self::start_on(directory, settings, Arc::new(FixedOffsetClock(ahead))).await
     }
 
@@ -80,7 +80,7 @@ impl TestCluster {
     ) -> Self {
         let mut config = config_in(&directory);
         change(&mut config);
-        Self::start_on(directory, config.validate().unwrap(), clock).await
+        Self::start_on(directory, BrokerSettings::new(config).unwrap(), clock).await
     }
 
     async fn start_as(directory: TempDir, settings: BrokerSettings) -> Self {
@@ -95,7 +95,7 @@ impl TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let mut config = config_in(&directory);
         change(&mut config);
-        let settings = config.validate().unwrap();
+        let settings = BrokerSettings::new(config).unwrap();
         let broker = Broker::start_on_disk(settings, Arc::new(SystemClock), disk).await;
         Self::of(broker.unwrap(), directory)
     }
@@ -171,7 +171,8 @@ impl Clock for AdjustableClock {
     }
 }
 
-/// A client with its own connection. It keeps the broker's requests and answers them with `answers`.
+/// A client with its own connection. It keeps the broker's requests and answers them with
+/// `answers`.
 pub(crate) struct RecordingClient {
     pub(crate) remoting: RemotingClient,
     address: String,
@@ -407,8 +408,9 @@ pub(crate) fn property(record: &RecordView<'_>, name: &str) -> Option<String> {
         .map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// Checks that `ours` has the same members as the recorded body of this code, at every depth, with values of the same
-/// type. In lists, and in maps with arbitrary keys, the first entries are compared.
+/// Checks that `ours` has the same members as the recorded body of this code, at every depth, with
+/// values of the same type. In lists, and in maps with arbitrary keys, the first entries are
+/// compared.
 pub(crate) fn assert_recorded_shape(code: i32, recorded: &str, ours: &Value) {
     let recorded = json::parse(recorded.as_bytes()).unwrap();
     compare(&format!("{code}"), &recorded, ours);

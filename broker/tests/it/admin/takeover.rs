@@ -1,13 +1,13 @@
-//! Our broker starts on stores of a Java broker (4.9.7 and 5.3.3, stopped or killed; fixtures of the crate `store`). It
-//! must use their tables unchanged, and deliver delayed messages that are overdue.
+//! Our broker starts on stores of a Java broker (4.9.7 and 5.3.3, stopped or killed; fixtures of
+//! the crate `store`). It must use their tables unchanged, and deliver delayed messages that are
+//! overdue.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use protocol::json;
 use protocol::message::RecordView;
-use protocol::request_code as code;
+use protocol::{json, request_code as code};
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -313,7 +313,8 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
     rig.stop().await;
 }
 
-/// A 5.3.3 broker delivered 5 messages and left 21, one of which is due so late that it lay in an earlier slot.
+/// A 5.3.3 broker delivered 5 messages and left 21, one of which is due so late that it lay in an
+/// earlier slot.
 #[tokio::test]
 async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");

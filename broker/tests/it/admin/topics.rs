@@ -3,8 +3,8 @@ use protocol::{request_code as code, response_code};
 use super::support::{TestCluster, assert_recorded_shape, consumer, recorded, request, value};
 use crate::support::message;
 
-/// A namespace is a part of the names, for clients that set one. Newer clients send it in fields of its own, and the
-/// names without it.
+/// A namespace is a part of the names, for clients that set one. Newer clients send it in fields of
+/// its own, and the names without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_with_a_namespace_are_names_like_others() {
     let rig = TestCluster::start().await;

@@ -1,10 +1,11 @@
-//! Tests transactions from a producer's view: half messages, commits, rollbacks, requests of the broker, and restarts.
+//! Tests transactions from a producer's view: half messages, commits, rollbacks, requests of the
+//! broker, and restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker::BrokerConfig;
-use broker::config::BrokerRole;
+use config::broker::BrokerRole;
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
@@ -76,7 +77,8 @@ impl RecordingClient {
         response.ext("offset").unwrap().parse().unwrap()
     }
 
-    /// Registers this client as a producer. It receives requests but does not answer them by itself.
+    /// Registers this client as a producer. It receives requests but does not answer them by
+    /// itself.
     async fn join(&self) {
         self.heartbeat(&producer("p", "P")).await;
     }
@@ -88,7 +90,8 @@ impl RecordingClient {
     }
 }
 
-/// A half message with the current time, because messages older than `fileReservedTime` are given up.
+/// A half message with the current time, because messages older than `fileReservedTime` are given
+/// up.
 fn half_message(body: &str, more: &str) -> RemotingCommand {
     let properties = format!(
         "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}{more}"
@@ -448,7 +451,8 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
     rig.stop().await;
 }
 
-/// Opens the store of a Java broker with three half messages: one committed, one rolled back, one open.
+/// Opens the store of a Java broker with three half messages: one committed, one rolled back, one
+/// open.
 async fn take_over(name: &str) {
     let (directory, _) = unpack(name);
     let root = directory.path().join(name).display().to_string();

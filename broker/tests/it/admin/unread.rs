@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use super::support::{RecordingClient, TestCluster, consumer};
 
-/// A master that has just started first has to read which messages are delayed and which transactions are open.
+/// A master that has just started first has to read which messages are delayed and which
+/// transactions are open.
 async fn unread(client: &RecordingClient) -> Value {
     loop {
         let response = client.call(code::GET_UNREAD_MESSAGES, &[]).await;
@@ -66,7 +67,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
 async fn a_slave_leaves_the_answer_to_its_master() {
     let rig = TestCluster::start_with(|config| {
         config.broker_id = 1;
-        config.broker_role = broker::config::BrokerRole::Slave;
+        config.broker_role = config::broker::BrokerRole::Slave;
     })
     .await;
     let response = rig.admin.call(code::GET_UNREAD_MESSAGES, &[]).await;

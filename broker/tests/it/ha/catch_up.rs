@@ -32,7 +32,8 @@ async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     master.shutdown().await;
 }
 
-/// The master has more files than fit into the tail ring, so it reads them from disk, limited by the configured rate.
+/// The master has more files than fit into the tail ring, so it reads them from disk, limited by
+/// the configured rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_missed() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,8 @@
-//! Master and slave with different logs: the common beginning is kept, and what only the slave has is cut off.
+//! Master and slave with different logs: the common beginning is kept, and what only the slave has
+//! is cut off.
 
 use broker::BrokerConfig;
-use broker::config::BrokerRole;
+use config::broker::BrokerRole;
 use protocol::response_code::SUCCESS;
 
 use super::support::*;
@@ -27,8 +28,8 @@ fn bodies(name: &'static str, count: usize, length: usize) -> impl Iterator<Item
     (0..count).map(move |n| format!("{name} {n} {}", "x".repeat(length)))
 }
 
-/// Gives master and slave a common beginning and different ends. Afterwards the slave must have exactly the master's
-/// log.
+/// Gives master and slave a common beginning and different ends. Afterwards the slave must have
+/// exactly the master's log.
 async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize) -> u64 {
     let dir = tempfile::tempdir().unwrap();
     let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
@@ -89,7 +90,8 @@ async fn ends_that_differ_by_several_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
-    // This does not depend on which log is longer: a master that lost its volume may have accepted more messages since.
+    // This does not depend on which log is longer: a master that lost its volume may have accepted
+    // more messages since.
     for (by_master, by_slave) in [(30, 40), (40, 30), (1, 60)] {
         let dir = tempfile::tempdir().unwrap();
         let (master_config, slave_config) =

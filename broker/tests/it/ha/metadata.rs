@@ -1,10 +1,11 @@
-//! Slaves beside the log: the tables that they copy, which requests they serve, and how they find their master.
+//! Slaves beside the log: the tables that they copy, which requests they serve, and how they find
+//! their master.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use broker::role::{ReplicaRole, RoleState};
 use broker::{Broker, BrokerConfig};
+use broker_core::node::role::{ReplicaRole, RoleState};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::ClusterInfo;
 use protocol::{RemotingCommand, json, request_code, response_code};

@@ -1,10 +1,11 @@
-//! A synchronous master that lost the end of its log copies it back from its slaves before it serves.
+//! A synchronous master that lost the end of its log copies it back from its slaves before it
+//! serves.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use broker::role::ReplicaRole;
 use broker::{Broker, BrokerConfig};
+use broker_core::node::role::ReplicaRole;
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
 use protocol::{RemotingCommand, request_code};
@@ -229,8 +230,8 @@ async fn a_new_group_has_nothing_to_ask_for() {
     names.shutdown().await;
 }
 
-/// The slaves connect before clients can find the master, so no send is answered SLAVE_NOT_AVAILABLE because of the
-/// restart.
+/// The slaves connect before clients can find the master, so no send is answered
+/// SLAVE_NOT_AVAILABLE because of the restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
     let dir = tempfile::tempdir().unwrap();
@@ -260,8 +261,8 @@ fn stand_at(broker: &Broker, offset: i64) -> bool {
         .all(|group| broker.state.metadata.offsets.query(group, "T", 0) == Some(offset))
 }
 
-/// Consumers continue with a slave while the master is down, even if the slave restarts. When the master is back, they
-/// continue at their offsets.
+/// Consumers continue with a slave while the master is down, even if the slave restarts. When the
+/// master is back, they continue at their offsets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     let dir = tempfile::tempdir().unwrap();
@@ -316,7 +317,8 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     names.shutdown().await;
 }
 
-/// A master that was only unreachable, or a stock master, does not ask its slaves for offsets, so the slave sends them.
+/// A master that was only unreachable, or a stock master, does not ask its slaves for offsets, so
+/// the slave sends them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach() {
     let dir = tempfile::tempdir().unwrap();

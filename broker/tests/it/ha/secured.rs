@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broker::BrokerConfig;
-use broker::config::Redacted;
+use config::key::Redacted;
 use namesrv::{NameServer, NamesrvConfig};
 use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, Credentials, RemotingClient};

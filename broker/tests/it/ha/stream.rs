@@ -1,5 +1,5 @@
-//! The replication stream, byte for byte. It was recorded between Apache's brokers, and our broker gets it as master
-//! and as slave.
+//! The replication stream, byte for byte. It was recorded between Apache's brokers, and our broker
+//! gets it as master and as slave.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use broker::ha::protocol::{HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_header};
-use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
+use broker_core::node::role::MasterAddress;
 use bytes::BytesMut;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
@@ -362,7 +362,8 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     master.shutdown().await;
 }
 
-/// A stock master's log can only be compared by its offset. So the slave checks the first bytes before it stores them.
+/// A stock master's log can only be compared by its offset. So the slave checks the first bytes
+/// before it stores them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
     let log: Vec<u8> = chunks(&sent_by_master(&recording("5.3.3")))
@@ -437,7 +438,8 @@ impl RemotingService for BusyMaster {
     }
 }
 
-/// Without a response the slave must not begin with the last file, because it would never get the others.
+/// Without a response the slave must not begin with the last file, because it would never get the
+/// others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     let main = TcpListener::bind("127.0.0.1:0").await.unwrap();

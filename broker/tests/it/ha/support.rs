@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use broker::config::BrokerRole;
-use broker::role::MasterAddress;
 use broker::{Broker, BrokerConfig};
+use broker_core::node::role::MasterAddress;
+use config::broker::BrokerRole;
 use protocol::RemotingCommand;
 
 use crate::support::{TIMEOUT, TestClient, message, small, until};

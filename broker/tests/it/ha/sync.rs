@@ -115,9 +115,9 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
     for flush in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let disk = if flush {
-            broker::config::FlushDiskType::SyncFlush
+            config::broker::FlushDiskType::SyncFlush
         } else {
-            broker::config::FlushDiskType::AsyncFlush
+            config::broker::FlushDiskType::AsyncFlush
         };
         let master = sync_master(dir.path(), |c| c.flush_disk_type = disk).await;
         let config = BrokerConfig {
@@ -196,7 +196,8 @@ async fn two_copies_elsewhere_when_three_are_asked_for() {
     master.shutdown().await;
 }
 
-/// A slow slave acknowledges many messages. Waiting sends use no thread, so all of them wait at the same time.
+/// A slow slave acknowledges many messages. Waiting sends use no thread, so all of them wait at the
+/// same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_clients_wait_for_a_slow_slave_at_once() {
     const CLIENTS: usize = 512;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::config::BrokerRole;
 use broker::{Broker, BrokerConfig};
+use config::broker::BrokerRole;
 use store::{Clock, TimerCheckpoint};
 
 use super::support::*;
@@ -16,11 +16,10 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(AdjustableClock::default());
     let start = async |config: BrokerConfig| {
-        let settings = BrokerConfig {
+        let settings = broker::BrokerSettings::new(BrokerConfig {
             slave_sync_interval_ms: 20,
             ..config
-        }
-        .validate();
+        });
         let clock = Arc::clone(&clock) as Arc<dyn Clock>;
         Broker::start_with_clock(settings.unwrap(), clock)
             .await

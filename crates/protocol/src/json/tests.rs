@@ -138,8 +138,8 @@ fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
     assert_eq!(told::<T>(text).as_ref(), Ok(&whole), "{text}");
 }
 
-// Expected values are those of fastjson 1.2.69 and 1.2.83 with the classes of 4.9.7 and 5.3.3. Comments mark texts that
-// fastjson refuses and we accept.
+// Expected values are those of fastjson 1.2.69 and 1.2.83 with the classes of 4.9.7 and 5.3.3.
+// Comments mark texts that fastjson refuses and we accept.
 
 #[test]
 fn enums_are_read_by_name_and_by_ordinal() {

@@ -1,5 +1,6 @@
-//! Converts a JSON value to the type of a field, as fastjson's `TypeUtils` and its package `parser.deserializer` do.
-//! Clients in other languages depend on these conversions: the C++ client writes enums as numbers and numbers as text.
+//! Converts a JSON value to the type of a field, as fastjson's `TypeUtils` and its package
+//! `parser.deserializer` do. Clients in other languages depend on these conversions: the C++ client
+//! writes enums as numbers and numbers as text.
 //!
 //! | Type | Accepted values |
 //! |---|---|
@@ -36,8 +37,8 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
         // The whole document is empty. A damaged file must not be read as an empty table.
         return Err(Error::custom("there is no value"));
     }
-    // During the first pass, the types showed which texts count as missing values. In the second pass these are left
-    // out, so that their fields get their defaults.
+    // During the first pass, the types showed which texts count as missing values. In the second
+    // pass these are left out, so that their fields get their defaults.
     T::deserialize(CoercingDeserializer {
         value,
         blanks: &blanks,
@@ -148,7 +149,8 @@ impl<'a> CoercingDeserializer<'a> {
         visitor.visit_f64(number.ok_or_else(|| self.type_error("a number"))?)
     }
 
-    /// The object; `None` for an empty list, which PHP and Lua write for an empty object, and for empty text.
+    /// The object; `None` for an empty list, which PHP and Lua write for an empty object, and for
+    /// empty text.
     fn object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
         match self.value {
             Value::Object(object) => Ok(Some(object)),
@@ -158,7 +160,8 @@ impl<'a> CoercingDeserializer<'a> {
         }
     }
 
-    /// The members of an object with the names of `fields`. An exact name has priority over a similar one.
+    /// The members of an object with the names of `fields`. An exact name has priority over a
+    /// similar one.
     fn members(self, fields: &'static [&'static str]) -> Result<ObjectAccess<'a>, Error> {
         let Some(object) = self.object()? else {
             self.blanks.add(self.value);

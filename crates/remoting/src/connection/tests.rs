@@ -1,12 +1,12 @@
 use std::sync::atomic::AtomicUsize;
 
 use bytes::BufMut;
+use protocol::response_code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::client::{ClientConfig, RemotingClient};
-use protocol::response_code;
 
 const ECHO: i32 = 10;
 const LATER: i32 = 11;

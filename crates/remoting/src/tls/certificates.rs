@@ -366,7 +366,8 @@ fn parse_identity(
                 certificate.display()
             ),
         )),
-        // Upstream's guide makes certificates of version 1. The library cannot compare these, but clients accept them.
+        // Upstream's guide makes certificates of version 1. The library cannot compare these, but
+        // clients accept them.
         _ => Ok(identity),
     }
 }
@@ -427,8 +428,8 @@ fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
         .supported_schemes()
 }
 
-/// Checks the chain of a server's certificate but not the name in it, as Java's clients do: brokers are reached by
-/// addresses that change.
+/// Checks the chain of a server's certificate but not the name in it, as Java's clients do: brokers
+/// are reached by addresses that change.
 #[derive(Debug)]
 struct SkipHostnameVerification(Arc<WebPkiServerVerifier>);
 
@@ -476,7 +477,8 @@ impl ServerCertVerifier for SkipHostnameVerification {
     }
 }
 
-/// Accepts every certificate, as Apache's clients and servers do unless they are told to check them.
+/// Accepts every certificate, as Apache's clients and servers do unless they are told to check
+/// them.
 #[derive(Debug)]
 struct NoCertVerification {
     schemes: Vec<SignatureScheme>,

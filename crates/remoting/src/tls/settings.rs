@@ -1,5 +1,5 @@
-//! The settings of TLS with upstream's names (`TlsSystemConfig`). People have them in a file of their own, and as options
-//! of the JVM.
+//! The settings of TLS with upstream's names (`TlsSystemConfig`). People have them in a file of
+//! their own, and as options of the JVM.
 
 use std::path::{Path, PathBuf};
 
@@ -93,8 +93,8 @@ pub struct TlsSettings {
     /// A server makes a certificate of its own, which no client can check.
     pub test_mode: bool,
     pub client_auth: ClientAuth,
-    /// Whether other servers need a certificate, even if clients need none: slaves, members of a group, and brokers that
-    /// register with a name server (RocketCluster's own key).
+    /// Whether other servers need a certificate, even if clients need none: slaves, members of a
+    /// group, and brokers that register with a name server (RocketCluster's own key).
     pub peer_auth: bool,
     /// The permitted versions, such as `TLSv1.3`. Empty for both 1.2 and 1.3.
     pub protocols: Vec<String>,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The socket below TLS. rustls always writes a list of records, mostly with one entry. The kernel sends one record with less
-/// work than a list.
+/// The socket below TLS. rustls always writes a list of records, mostly with one entry. The kernel
+/// sends one record with less work than a list.
 pub(super) struct TlsTransport(pub(super) TcpStream);
 
 impl AsyncRead for TlsTransport {
@@ -55,7 +55,8 @@ impl AsyncWrite for TlsTransport {
     }
 }
 
-/// An encrypted connection. What was written also leaves while the owner only reads, so nobody has to flush it.
+/// An encrypted connection. What was written also leaves while the owner only reads, so nobody has
+/// to flush it.
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TlsTransport>,
     unflushed: bool,
@@ -120,7 +121,8 @@ pub enum MaybeTlsStream {
 }
 
 impl MaybeTlsStream {
-    /// Whether the other side has shown a certificate. If the settings check certificates, it is a valid one.
+    /// Whether the other side has shown a certificate. If the settings check certificates, it is a
+    /// valid one.
     pub fn is_certified(&self) -> bool {
         match self {
             Self::Plain(_) => false,

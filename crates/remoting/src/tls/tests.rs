@@ -2,13 +2,13 @@ use std::fs;
 use std::path::Path;
 
 use bytes::BytesMut;
+use protocol::RemotingCommand;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::connection::{Connection, RequestView};
 use crate::{ClientConfig, RemotingClient, RemotingService, ServerConfig};
-use protocol::RemotingCommand;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,7 +49,8 @@ impl TestCa {
         }
     }
 
-    /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of the year.
+    /// Writes `NAME.pem` and `NAME.key`, and `ca.pem`. The certificate expires at the beginning of
+    /// the year.
     fn sign(&self, directory: &Path, name: &str, expires: i32) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();

@@ -9,7 +9,8 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// How clients outside of the Kubernetes cluster reach name servers and brokers. Clients inside are not affected.
+/// How clients outside of the Kubernetes cluster reach name servers and brokers. Clients inside are
+/// not affected.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[x_kube(
     validation = Rule::new("self.type != 'NodePort' || has(self.firstPort)").field_path(".firstPort")
@@ -19,15 +20,18 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct AccessSpec {
-    /// NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name servers one together.
-    /// HostPort: through the standard ports of the nodes on which the pods run. ClusterIP: through the addresses of the
-    /// Services, if your network routes them, or through a proxy of yours, if host is set.
+    /// NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
+    /// servers one together. HostPort: through the standard ports of the nodes on which the pods
+    /// run. ClusterIP: through the addresses of the Services, if your network routes them, or
+    /// through a proxy of yours, if host is set.
     pub r#type: AccessType,
-    /// A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of each pod.
+    /// A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of
+    /// each pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9.:-]+$"))]
     pub host: Option<String>,
-    /// The first port that clients use. It belongs to the name servers, and each broker group has the next 27.
+    /// The first port that clients use. It belongs to the name servers, and each broker group has
+    /// the next 27.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65500))]
     pub first_port: Option<i32>,

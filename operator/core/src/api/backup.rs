@@ -17,7 +17,8 @@ pub struct BackupSpec {
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")
     )]
     pub to: String,
-    /// Time between two backups, for example 30s or 5m. The newest messages are not saved for about this long.
+    /// Time between two backups, for example 30s or 5m. The newest messages are not saved for about
+    /// this long.
     #[serde(default = "default_every")]
     #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
     pub every: String,
@@ -25,12 +26,13 @@ pub struct BackupSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
     pub keep: Option<String>,
-    /// A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION,
-    /// AWS_ENDPOINT_URL. Default: the role of the pods' service account.
+    /// A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    /// AWS_REGION, AWS_ENDPOINT_URL. Default: the role of the pods' service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves large logs.
+    /// Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
+    /// large logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
 }
@@ -62,7 +64,8 @@ pub struct RestoreSpec {
         regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$")
     )]
     pub namespace: Option<String>,
-    /// Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest backup.
+    /// Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
+    /// backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 35),

@@ -12,22 +12,25 @@ use serde::{Deserialize, Serialize};
 
 use super::pod::PodOverrides;
 
-/// Web pages that show the cluster. If nobody has to sign in, whoever reaches them can read all messages.
+/// Web pages that show the cluster. If nobody has to sign in, whoever reaches them can read all
+/// messages.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsoleSpec {
-    /// Lets the pages change the cluster, for example create topics and reset offsets. By default they only show it.
+    /// Lets the pages change the cluster, for example create topics and reset offsets. By default
+    /// they only show it.
     #[serde(default)]
     pub allow_changes: bool,
-    /// Whether everybody has to sign in with a user of the brokers, whose permissions then decide what the pages show and
-    /// change. Default: true if `security.authentication` is enforced.
+    /// Whether everybody has to sign in with a user of the brokers, whose permissions then decide
+    /// what the pages show and change. Default: true if `security.authentication` is enforced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sign_in: Option<bool>,
-    /// A proxy at which people sign in, for example with OpenID Connect. The console then acts as the user of the brokers
-    /// with the same name. Default: people sign in at the console itself.
+    /// A proxy at which people sign in, for example with OpenID Connect. The console then acts as
+    /// the user of the brokers with the same name. Default: people sign in at the console itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<AuthProxySpec>,
-    /// An Ingress, through which browsers outside of the Kubernetes cluster reach the console. Default: none.
+    /// An Ingress, through which browsers outside of the Kubernetes cluster reach the console.
+    /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<ConsoleIngressSpec>,
     /// Resource requests and limits of the console.
@@ -42,11 +45,12 @@ pub struct ConsoleSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct AuthProxySpec {
-    /// The header with the name of the user, such as `X-Forwarded-User`. The proxy must remove what clients send in it.
+    /// The header with the name of the user, such as `X-Forwarded-User`. The proxy must remove what
+    /// clients send in it.
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[A-Za-z0-9-]+$"))]
     pub user_header: String,
-    /// Addresses and networks of the proxy, such as `10.0.0.0/8`. The header counts only from there. Default: the console's
-    /// own pod, for a proxy in `pod.sidecars`.
+    /// Addresses and networks of the proxy, such as `10.0.0.0/8`. The header counts only from
+    /// there. Default: the console's own pod, for a proxy in `pod.sidecars`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 50)))]
     pub addresses: Vec<String>,

@@ -10,7 +10,8 @@ use super::rocket_cluster::RetentionPolicy;
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct MetadataResourceStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at it.
+    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Conditions: Ready; and while they are true, Reconciling and Stalled.
@@ -23,7 +24,8 @@ pub struct MetadataResourceStatus {
     /// `2/2`: broker groups that have it as requested, of all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker_groups: Option<String>,
-    /// What happens when this object is deleted. A change of spec.whenDeleted is in effect when it is here.
+    /// What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
+    /// is here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when_deleted: Option<RetentionPolicy>,
 }

@@ -17,15 +17,13 @@ mod updates;
 
 use std::collections::BTreeMap;
 
+pub use access::{AccessSpec, AccessType};
+pub use backup::{BackupSpec, RestoreSpec};
+pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
 };
 use kube::CustomResourceExt;
-use serde_json::json;
-
-pub use access::{AccessSpec, AccessType};
-pub use backup::{BackupSpec, RestoreSpec};
-pub use console::{AuthProxySpec, ConsoleIngressSpec, ConsoleSpec, ConsoleStatus};
 pub use metadata_status::MetadataResourceStatus;
 pub use pod::{AntiAffinity, ExtraMount, ExtraVolume, PodOverrides};
 pub use rocket_backup::{
@@ -41,6 +39,7 @@ pub use rocket_topic::{CleanupPolicy, MessageType, RocketTopic, RocketTopicSpec,
 pub use rocket_user::{PermissionDecision, RocketUser, RocketUserSpec, UserAction, UserPermission};
 pub use scaling::{ScaleInSpec, ScaleInStatus, ScaleInStep};
 pub use security::{AuthenticationSpec, SecurityMode, SecuritySpec, TlsSpec};
+use serde_json::json;
 pub use status::{
     BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
     RocketClusterStatus, WaitStatus,
@@ -52,13 +51,14 @@ pub const GROUP: &str = "rocketcluster.io";
 /// Version of everything here.
 pub const VERSION: &str = "v1alpha1";
 
-/// The longest definition: a client-side `kubectl apply` stores the whole object in an annotation, which has this
-/// limit.
+/// The longest definition: a client-side `kubectl apply` stores the whole object in an annotation,
+/// which has this limit.
 pub const MAX_CRD_BYTES: usize = 262_144;
 
-/// The definitions as they are installed. They differ from what the derive macro makes in three points: types of
-/// Kubernetes itself have no descriptions, every optional field accepts `null`, and a new object has the status
-/// `observedGeneration: -1`. Without it, deployment tools would take an object for ready that nobody has looked at.
+/// The definitions as they are installed. They differ from what the derive macro makes in three
+/// points: types of Kubernetes itself have no descriptions, every optional field accepts `null`,
+/// and a new object has the status `observedGeneration: -1`. Without it, deployment tools would
+/// take an object for ready that nobody has looked at.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     vec![
         finalize_crd(RocketCluster::crd()),
@@ -113,8 +113,8 @@ pub fn crds_yaml() -> Result<String, serde_saphyr::ser::Error> {
     Ok(crd_files()?.into_values().collect())
 }
 
-/// Fields whose types come from Kubernetes. Their descriptions would be most of the text, and `kubectl explain
-/// pod.spec` has them.
+/// Fields whose types come from Kubernetes. Their descriptions would be most of the text, and
+/// `kubectl explain pod.spec` has them.
 const EMBEDDED_FIELDS: [&str; 14] = [
     "sidecars",
     "clients",
@@ -146,12 +146,12 @@ fn strip_embedded(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Lets optional fields accept `null`, because templates write fields without a value. The API server drops such a
-/// `null` and applies the default, unless the schema declares the field nullable. A `null` that is kept would be
-/// refused where the scale subresource needs a number.
+/// Lets optional fields accept `null`, because templates write fields without a value. The API
+/// server drops such a `null` and applies the default, unless the schema declares the field
+/// nullable. A `null` that is kept would be refused where the scale subresource needs a number.
 ///
-/// Quantities are accepted as in a pod, where `cpu: 0.5` is the same as `500m`; the type "int or string" would refuse
-/// it.
+/// Quantities are accepted as in a pod, where `cpu: 0.5` is the same as `500m`; the type "int or
+/// string" would refuse it.
 fn allow_nulls(schema: &mut JSONSchemaProps) {
     schema.nullable = None;
     if schema.x_kubernetes_int_or_string == Some(true) && schema.type_.is_none() {

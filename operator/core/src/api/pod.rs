@@ -1,5 +1,5 @@
-//! The settings that a user may change on pods. They are few on purpose: the definition stays small, and users cannot
-//! remove anything that the operator needs.
+//! The settings that a user may change on pods. They are few on purpose: the definition stays
+//! small, and users cannot remove anything that the operator needs.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -31,7 +31,8 @@ pub enum AntiAffinity {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct PodOverrides {
-    /// Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the operator.
+    /// Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the
+    /// operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
@@ -39,9 +40,9 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Whether the brokers of a group, and the name servers, may share a node. Preferred (the default): only if there
-    /// are not enough nodes. Required: never; a pod without a node of its own waits. A change restarts the pods one by
-    /// one.
+    /// Whether the brokers of a group, and the name servers, may share a node. Preferred (the
+    /// default): only if there are not enough nodes. Required: never; a pod without a node of its
+    /// own waits. A change restarts the pods one by one.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
     /// Replaces the default affinity, which antiAffinity describes.
@@ -71,18 +72,18 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub image_pull_secrets: Vec<LocalObjectReference>,
-    /// Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and names that begin with
-    /// ROCKETMQ_ belong to the operator.
+    /// Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
+    /// names that begin with ROCKETMQ_ belong to the operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
-    /// User and group of the processes, and group of the volume. Default: 10001, unless the operator was installed with
-    /// another one, or with none, as OpenShift wants it.
+    /// User and group of the processes, and group of the volume. Default: 10001, unless the
+    /// operator was installed with another one, or with none, as OpenShift wants it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub user_id: Option<i64>,
-    /// Additional containers of the pods, for example for logs or a service mesh. They can mount the additional volumes
-    /// and, by the name data, the volume with the store.
+    /// Additional containers of the pods, for example for logs or a service mesh. They can mount
+    /// the additional volumes and, by the name data, the volume with the store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub sidecars: Vec<Container>,

@@ -34,7 +34,8 @@ pub struct RocketBackupSpec {
     /// The RocketCluster, in the same namespace. It must have broker.backup.
     #[schemars(length(min = 1, max = 41))]
     pub cluster: String,
-    /// How long the backup is kept, for example 30d. Then the operator deletes this object. Default: for ever.
+    /// How long the backup is kept, for example 30d. Then the operator deletes this object.
+    /// Default: for ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 5), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
     pub keep: Option<String>,
@@ -44,7 +45,8 @@ pub struct RocketBackupSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RocketBackupStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at it.
+    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// How far the backup is.
@@ -62,7 +64,8 @@ pub struct RocketBackupStatus {
     /// One row for each broker group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broker_groups: Vec<GroupBackupStatus>,
-    /// The condition Ready, which is true when the backup is complete. Otherwise it says what is missing.
+    /// The condition Ready, which is true when the backup is complete. Otherwise it says what is
+    /// missing.
     #[serde(default)]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

@@ -1,7 +1,8 @@
 //! `RocketCluster`: the name servers and brokers of one cluster.
 //!
-//! Bounds and CEL rules here are checked by the API server, each with its own message. [`crate::validate`] checks what
-//! CEL cannot (the keys of `config`); its messages appear in a condition.
+//! Bounds and CEL rules here are checked by the API server, each with its own message.
+//! [`crate::validate`] checks what CEL cannot (the keys of `config`); its messages appear in a
+//! condition.
 
 // KubeSchema derives the schema from a copy of each struct inside a function.
 #![expect(unreachable_pub)]
@@ -30,8 +31,8 @@ pub const MAX_GROUPS: i32 = 999;
 pub const MAX_REPLICAS_PER_GROUP: i32 = 9;
 /// The most name servers. Every broker registers with each of them.
 pub const MAX_NAME_SERVERS: i32 = 9;
-/// The longest `metadata.name`. With it `<name>-broker-999` has 52 characters. Kubernetes appends a revision hash to a
-/// StatefulSet's name and stores both in a label, which may have 63.
+/// The longest `metadata.name`. With it `<name>-broker-999` has 52 characters. Kubernetes appends a
+/// revision hash to a StatefulSet's name and stores both in a label, which may have 63.
 pub const MAX_NAME_LENGTH: usize = 41;
 
 /// A RocketMQ-compatible cluster: name servers and groups of brokers.
@@ -84,9 +85,11 @@ pub const MAX_NAME_LENGTH: usize = 41;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
-    /// How the brokers work together. The numbers in a mode's name are its default size, not a limit.
+    /// How the brokers work together. The numbers in a mode's name are its default size, not a
+    /// limit.
     pub mode: ClusterMode,
-    /// The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be changed.
+    /// The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be
+    /// changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub cluster_name: Option<String>,
@@ -96,18 +99,21 @@ pub struct RocketClusterSpec {
     /// The brokers.
     #[serde(default)]
     pub broker: BrokerSpec,
-    /// The images of name servers, brokers and console. Default: the images that the operator was installed with.
+    /// The images of name servers, brokers and console. Default: the images that the operator was
+    /// installed with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSpec>,
-    /// Additional labels of all objects of the cluster, for example for costs or backups. A change restarts the pods one by
-    /// one. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the operator.
+    /// Additional labels of all objects of the cluster, for example for costs or backups. A change
+    /// restarts the pods one by one. Those under app.kubernetes.io/ and rocketcluster.io/ belong to
+    /// the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
     /// Access for clients outside of the Kubernetes cluster. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessSpec>,
-    /// Web pages that show the cluster; `console: {}` is enough. Default: none. They have no sign-in: whoever reaches them can read all messages.
+    /// Web pages that show the cluster; `console: {}` is enough. Default: none. They have no
+    /// sign-in: whoever reaches them can read all messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleSpec>,
     /// Users, permissions and TLS. Default: whoever reaches the servers may do everything.
@@ -119,11 +125,12 @@ pub struct RocketClusterSpec {
     /// While this is true, the operator changes nothing.
     #[serde(default)]
     pub paused: bool,
-    /// While this is true, no pod runs. Volumes and addresses stay, whatever storage.whenScaled says.
+    /// While this is true, no pod runs. Volumes and addresses stay, whatever storage.whenScaled
+    /// says.
     #[serde(default)]
     pub hibernated: bool,
-    /// When this cluster takes over what a new version of the operator changes: pod settings and default images.
-    /// Changes of this spec are carried out at once.
+    /// When this cluster takes over what a new version of the operator changes: pod settings and
+    /// default images. Changes of this spec are carried out at once.
     #[serde(default)]
     pub updates: UpdatesSpec,
 }
@@ -197,7 +204,8 @@ impl fmt::Display for ClusterMode {
     }
 }
 
-/// Keys of a property file (`broker.conf`, `namesrv.conf`) with upstream's names. Values are text, numbers or booleans.
+/// Keys of a property file (`broker.conf`, `namesrv.conf`) with upstream's names. Values are text,
+/// numbers or booleans.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(transparent)]
 pub struct ConfigProperties(pub BTreeMap<String, serde_json::Value>);
@@ -210,8 +218,8 @@ impl JsonSchema for ConfigProperties {
         "Properties".into()
     }
 
-    // The values have no type in the schema, because a structural schema cannot express "text, number or boolean".
-    // `validate` checks them.
+    // The values have no type in the schema, because a structural schema cannot express "text,
+    // number or boolean". `validate` checks them.
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "object",
@@ -225,7 +233,8 @@ impl JsonSchema for ConfigProperties {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NameServerSpec {
-    /// Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a change.
+    /// Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a
+    /// change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: Option<i32>,
@@ -251,29 +260,34 @@ pub struct NameServerSpec {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerSpec {
-    /// Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The operator writes the
-    /// default here, because autoscalers read it. It then stays when the mode changes.
+    /// Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The
+    /// operator writes the default here, because autoscalers read it. It then stays when the mode
+    /// changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 999))]
     pub groups: Option<i32>,
     /// How broker groups are removed when their number becomes smaller.
     #[serde(default)]
     pub scale_in: ScaleInSpec,
-    /// Ordered topics that also use broker groups that were added later. Other ordered topics stay where they are, because with more
-    /// queues a key goes to another queue, and its messages can overtake each other for a moment.
+    /// Ordered topics that also use broker groups that were added later. Other ordered topics stay
+    /// where they are, because with more queues a key goes to another queue, and its messages can
+    /// overtake each other for a moment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 127)))]
     pub rebalance_topics: Vec<String>,
-    /// Number of brokers in a group: a master and its slaves, or the members of a dledger group. Default: 1 in
-    /// single-master and multi-master (no other value is allowed), 2 with slaves, 3 in dledger (must be odd).
+    /// Number of brokers in a group: a master and its slaves, or the members of a dledger group.
+    /// Default: 1 in single-master and multi-master (no other value is allowed), 2 with slaves, 3
+    /// in dledger (must be odd).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas_per_group: Option<i32>,
-    /// Pods of brokers that take no new messages, for example because of a bad disk. Consumers still read from them.
+    /// Pods of brokers that take no new messages, for example because of a bad disk. Consumers
+    /// still read from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub fenced: Vec<String>,
-    /// Prefix of the broker names: the brokers of group N are named `<namePrefix>-N`. Cannot be changed.
+    /// Prefix of the broker names: the brokers of group N are named `<namePrefix>-N`. Cannot be
+    /// changed.
     #[serde(default = "default_name_prefix")]
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub name_prefix: String,
@@ -328,8 +342,8 @@ fn default_name_prefix() -> String {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct StorageSpec {
-    /// Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a size that the storage class
-    /// refuses may be lowered again.
+    /// Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a
+    /// size that the storage class refuses may be lowered again.
     #[schemars(
         length(min = 1, max = 24),
         regex(pattern = r"^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$")
@@ -380,7 +394,8 @@ pub enum RetentionPolicy {
     Delete,
 }
 
-/// The images: `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and, for the console, `<repository>/rocketctl:<tag>`.
+/// The images: `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and, for the console,
+/// `<repository>/rocketctl:<tag>`.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageSpec {

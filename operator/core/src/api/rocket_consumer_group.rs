@@ -54,15 +54,18 @@ pub struct RocketConsumerGroupSpec {
     /// Whether 5.x clients get the messages of a queue in order. Default: false for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered: Option<bool>,
-    /// After so many repetitions a message that fails goes to the dead-letter topic. Default: 16 for a new group.
+    /// After so many repetitions a message that fails goes to the dead-letter topic. Default: 16
+    /// for a new group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 1_000_000))]
     pub max_retries: Option<i32>,
-    /// Number of queues for messages that are repeated, in each broker group. Default: 1 for a new group.
+    /// Number of queues for messages that are repeated, in each broker group. Default: 1 for a new
+    /// group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 65536))]
     pub retry_queues: Option<i32>,
-    /// Whether the group, its offsets, and its messages to be repeated are kept when this object is deleted.
+    /// Whether the group, its offsets, and its messages to be repeated are kept when this object is
+    /// deleted.
     #[serde(default)]
     pub when_deleted: RetentionPolicy,
 }

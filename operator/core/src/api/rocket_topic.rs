@@ -52,8 +52,8 @@ pub struct RocketTopicSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: Option<String>,
-    /// Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller, consumers still read the
-    /// other queues until their messages have expired.
+    /// Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller,
+    /// consumers still read the other queues until their messages have expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65536))]
     pub queues: Option<i32>,

@@ -38,21 +38,24 @@ use super::metadata_status::MetadataResourceStatus;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RocketUserSpec {
-    /// The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be changed.
+    /// The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+    /// changed.
     #[schemars(length(min = 1, max = 41))]
     pub cluster: String,
     /// The name of the user. Default: metadata.name. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]
     pub user: Option<String>,
-    /// Topics to which the user may send. A name may end with *, for all topics that begin like this.
+    /// Topics to which the user may send. A name may end with *, for all topics that begin like
+    /// this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub publish: Vec<String>,
-    /// Topics that the user may consume, with a consumer group of consumerGroups. Names may end with *.
+    /// Topics that the user may consume, with a consumer group of consumerGroups. Names may end
+    /// with *.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
@@ -66,7 +69,8 @@ pub struct RocketUserSpec {
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub consumer_groups: Vec<String>,
-    /// Other permissions, one for each resource. It replaces what the lists above say about this resource.
+    /// Other permissions, one for each resource. It replaces what the lists above say about this
+    /// resource.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
@@ -76,7 +80,8 @@ pub struct RocketUserSpec {
     /// Whether the user may do everything.
     #[serde(default)]
     pub super_user: bool,
-    /// The Secret with username and password. If it exists, its password is used. Default: NAME-rocketmq-user.
+    /// The Secret with username and password. If it exists, its password is used. Default:
+    /// NAME-rocketmq-user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 253),
@@ -89,7 +94,8 @@ pub struct RocketUserSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct UserPermission {
-    /// Topic:name, Group:name or Cluster:name, with * at the end for all names that begin like this; or * for everything.
+    /// Topic:name, Group:name or Cluster:name, with * at the end for all names that begin like
+    /// this; or * for everything.
     #[schemars(
         length(min = 1, max = 262),
         regex(pattern = r"^([*]|(Topic|Group|Cluster):[%|a-zA-Z0-9_-]*[*]?)$")

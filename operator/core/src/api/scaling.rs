@@ -8,21 +8,25 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What does not keep a broker group from being removed. A group goes when its messages have been read.
+/// What does not keep a broker group from being removed. A group goes when its messages have been
+/// read.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ScaleInSpec {
-    /// Consumer groups that will not come back. What they have not read on the removed brokers is lost to them.
+    /// Consumer groups that will not come back. What they have not read on the removed brokers is
+    /// lost to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_consumer_groups: Vec<String>,
-    /// Topics that no consumer group reads, for example dead-letter topics (%DLQ%orders), whose messages are not needed.
+    /// Topics that no consumer group reads, for example dead-letter topics (%DLQ%orders), whose
+    /// messages are not needed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_topics: Vec<String>,
-    /// Broker groups (broker-2) whose master is gone for good. They are removed without it, and consumers lose what they
-    /// have not read there. The master must have been absent for five minutes. An entry no longer
-    /// counts once its group has had a working master or was created again.
+    /// Broker groups (broker-2) whose master is gone for good. They are removed without it, and
+    /// consumers lose what they have not read there. The master must have been absent for five
+    /// minutes. An entry no longer counts once its group has had a working master or was created
+    /// again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub lost_broker_groups: Vec<String>,

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct SecuritySpec {
-    /// Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has the first user, who may do
-    /// everything. Default: everybody may do everything.
+    /// Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has
+    /// the first user, who may do everything. Default: everybody may do everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authentication: Option<AuthenticationSpec>,
-    /// TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept TLS, with certificates that
-    /// nobody can check.
+    /// TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
+    /// TLS, with certificates that nobody can check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsSpec>,
 }
@@ -25,12 +25,12 @@ pub struct SecuritySpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct AuthenticationSpec {
-    /// Enforcing (the default): brokers refuse requests without a user or without the permission. Permissive: users exist,
-    /// and nothing is refused yet.
+    /// Enforcing (the default): brokers refuse requests without a user or without the permission.
+    /// Permissive: users exist, and nothing is refused yet.
     #[serde(default = "enforcing")]
     pub mode: SecurityMode,
-    /// With another number, the brokers get a new password for their requests to each other. Clients notice nothing. Take one
-    /// that you have not used yet.
+    /// With another number, the brokers get a new password for their requests to each other.
+    /// Clients notice nothing. Take one that you have not used yet.
     #[serde(default = "first")]
     #[schemars(range(min = 1))]
     pub brokers_password: i32,
@@ -40,19 +40,20 @@ pub struct AuthenticationSpec {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct TlsSpec {
-    /// Permissive (the default): clients may connect with and without TLS. Enforcing: only with TLS. The servers check each
-    /// other's certificates in both.
+    /// Permissive (the default): clients may connect with and without TLS. Enforcing: only with
+    /// TLS. The servers check each other's certificates in both.
     #[serde(default)]
     pub mode: SecurityMode,
-    /// A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator makes certificates with an
-    /// authority of its own, in the Secret NAME-rocketmq-tls.
+    /// A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
+    /// makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 253),
         regex(pattern = r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$")
     )]
     pub secret_name: Option<String>,
-    /// Whether clients also need a certificate of the same authority. This takes effect with mode Enforcing.
+    /// Whether clients also need a certificate of the same authority. This takes effect with mode
+    /// Enforcing.
     #[serde(default)]
     pub require_client_certificates: bool,
 }

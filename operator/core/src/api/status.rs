@@ -11,18 +11,20 @@ use super::scaling::ScaleInStatus;
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterStatus {
-    /// The generation of the spec to which this status belongs; -1 until the operator has looked at it.
+    /// The generation of the spec to which this status belongs; -1 until the operator has looked at
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Version of the operator that wrote this status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,
-    /// The oldest version of the operator whose pod settings and default images the cluster still has. While it differs
-    /// from operatorVersion, the condition UpdatePending says what the update waits for.
+    /// The oldest version of the operator whose pod settings and default images the cluster still
+    /// has. While it differs from operatorVersion, the condition UpdatePending says what the update
+    /// waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling,
-    /// Stalled and SecurityWarning.
+    /// Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true,
+    /// Reconciling, Stalled and SecurityWarning.
     #[serde(default)]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
@@ -47,12 +49,12 @@ pub struct RocketClusterStatus {
     /// The removal of a broker group, while one goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// What users have asked for that differs from normal operation: a paused or hibernated cluster, fenced brokers, and
-    /// annotations of pods.
+    /// What users have asked for that differs from normal operation: a paused or hibernated
+    /// cluster, fenced brokers, and annotations of pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<String>,
-    /// Whether all brokers have run since the cluster began with a backup. From then on, an empty volume is never filled
-    /// from it.
+    /// Whether all brokers have run since the cluster began with a backup. From then on, an empty
+    /// volume is never filled from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
     /// The size of the largest volume of the brokers; the spec cannot ask for less.
@@ -116,7 +118,8 @@ pub struct NameServersStatus {
 pub struct GrpcStatus {
     /// `name:port`.
     pub address: String,
-    /// The same for clients outside of the Kubernetes cluster. Several addresses are separated by `;`.
+    /// The same for clients outside of the Kubernetes cluster. Several addresses are separated by
+    /// `;`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_address: Option<String>,
 }
@@ -146,7 +149,8 @@ pub struct BrokerGroupStatus {
     pub applied_index: Option<i64>,
 }
 
-/// Something that the cluster is waiting for. If it takes longer than five minutes, the condition Degraded reports it.
+/// Something that the cluster is waiting for. If it takes longer than five minutes, the condition
+/// Degraded reports it.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct WaitStatus {
@@ -191,7 +195,8 @@ pub struct BrokerStatus {
     pub registered: bool,
     /// Whether the broker runs with the requested configuration, image and pod settings.
     pub up_to_date: bool,
-    /// How many bytes the broker is behind its master. On a busy cluster the number can be some seconds old.
+    /// How many bytes the broker is behind its master. On a busy cluster the number can be some
+    /// seconds old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<i64>,
     /// Whether the broker follows its master and has caught up.

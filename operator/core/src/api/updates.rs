@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct UpdatesSpec {
-    /// Automatic (the default): one cluster after the other, in the order of namespace and name. Manual: only when the
-    /// annotation rocketcluster.io/update-to has the version.
+    /// Automatic (the default): one cluster after the other, in the order of namespace and name.
+    /// Manual: only when the annotation rocketcluster.io/update-to has the version.
     #[serde(default)]
     pub policy: UpdatePolicy,
     /// Automatic updates begin only in these windows. Default: at any time.

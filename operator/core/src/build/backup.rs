@@ -1,5 +1,5 @@
-//! The sidecar that backs up a broker's store, and the init container that fills an empty one from a backup. They need
-//! nothing of the broker but its volume.
+//! The sidecar that backs up a broker's store, and the init container that fills an empty one from
+//! a backup. They need nothing of the broker but its volume.
 
 use k8s_openapi::api::core::v1::{
     ConfigMap, ConfigMapVolumeSource, Container, ContainerPort, EnvFromSource,
@@ -75,7 +75,8 @@ pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
         .and_then(|(_, backup)| backup.resources.as_ref());
     let secret = spec.secret_name.as_deref();
     let mut container = container(cluster, RESTORE, image, args, secret, resources);
-    // It runs at each start of the pod, also when nothing is left to restore and the Secret is gone.
+    // It runs at each start of the pod, also when nothing is left to restore and the Secret is
+    // gone.
     for source in container.env_from.iter_mut().flatten() {
         if let Some(secret) = &mut source.secret_ref {
             secret.optional = Some(true);
@@ -93,9 +94,9 @@ pub(super) fn init_container(cluster: &ValidatedCluster) -> Option<Container> {
     Some(container)
 }
 
-/// The ConfigMap that tells the init containers how many groups begin with a backup, and later that the cluster has begun. If
-/// the volume of a master is lost then, its slaves have newer messages than the backup. The pod template must not change for
-/// this, or all brokers would restart.
+/// The ConfigMap that tells the init containers how many groups begin with a backup, and later that
+/// the cluster has begun. If the volume of a master is lost then, its slaves have newer messages
+/// than the backup. The pod template must not change for this, or all brokers would restart.
 pub(super) fn restore_config_map(cluster: &ValidatedCluster) -> Option<ConfigMap> {
     cluster.broker.restore.as_ref()?;
     let done = (RESTORED_KEY.to_owned(), String::new());

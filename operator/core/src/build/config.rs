@@ -26,7 +26,8 @@ pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
         let port = NAME_SERVER_EXTERNAL_PORT.to_string();
         pairs.push(("externalListenPort".to_owned(), port));
     }
-    // Otherwise a broker that was away while a topic was deleted would bring it back. The user may change this.
+    // Otherwise a broker that was away while a topic was deleted would bring it back. The user may
+    // change this.
     if !cluster
         .name_server
         .config
@@ -46,8 +47,8 @@ pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
 
 const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration";
 
-/// Keys below this line of a file can be changed in a running broker, so a change of them causes no restart. The same
-/// line is in `config::properties`.
+/// Keys below this line of a file can be changed in a running broker, so a change of them causes no
+/// restart. The same line is in `config::properties`.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 /// [`DYNAMIC_MARK`] as a line of its own. A value may end with the same text.
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
@@ -139,8 +140,8 @@ pub fn broker_dynamic(cluster: &ValidatedCluster, pod: &str) -> BTreeMap<String,
         .filter(|(key, _)| keys::is_dynamic(key))
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    // If a group has copies, consumers may read them, so that they can continue while the master is down or behind. The
-    // user may change this.
+    // If a group has copies, consumers may read them, so that they can continue while the master is
+    // down or behind. The user may change this.
     if cluster.broker.replicas_per_group > 1 {
         dynamic
             .entry(SLAVE_READ.to_owned())
@@ -159,8 +160,8 @@ pub const PERM_READ_ONLY: &str = "4";
 
 const SLAVE_READ: &str = "slaveReadEnable";
 
-/// The first members of a group. Later members are added and removed by requests to the leader, so a change of this
-/// list causes no restart.
+/// The first members of a group. Later members are added and removed by requests to the leader, so
+/// a change of this list causes no restart.
 fn peers(cluster: &ValidatedCluster, group: i32) -> String {
     let size = cluster.broker.replicas_per_group;
     let peers: Vec<String> = (0..size.max(cluster.broker.replicas(group)))
@@ -181,8 +182,8 @@ pub fn raft_address(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Str
     format!("{host}:{BROKER_RAFT_PORT}")
 }
 
-/// Writes Java properties: `key=value` lines. Java's reader and ours get the same pairs back, whatever characters they
-/// contain.
+/// Writes Java properties: `key=value` lines. Java's reader and ours get the same pairs back,
+/// whatever characters they contain.
 pub fn write_properties(pairs: &[(String, String)]) -> String {
     let mut out = String::new();
     for (key, value) in pairs {
@@ -229,8 +230,9 @@ pub(crate) fn with_dynamic_part(old: &str, new: &str) -> String {
     split(old).0 + &split(new).1
 }
 
-/// The 64-bit FNV-1a hash of the file up to the line [`DYNAMIC_MARK`], as 16 hexadecimal digits. Brokers and name
-/// servers report the same hash of the file with which they started (`config::properties`).
+/// The 64-bit FNV-1a hash of the file up to the line [`DYNAMIC_MARK`], as 16 hexadecimal digits.
+/// Brokers and name servers report the same hash of the file with which they started
+/// (`config::properties`).
 pub fn config_hash(file: &[u8]) -> String {
     let mut counts = 0;
     for line in file.split_inclusive(|&byte| byte == b'\n') {

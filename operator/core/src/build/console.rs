@@ -14,7 +14,8 @@ use crate::validate::{ValidatedCluster, ValidatedConsole};
 
 /// Seconds that the console has for its stop; it only closes connections.
 const GRACE_SECONDS: i64 = 10;
-/// Name of the port. Readers of metrics select ports by the name `http`, and the console has no metrics.
+/// Name of the port. Readers of metrics select ports by the name `http`, and the console has no
+/// metrics.
 pub(super) const PORT_NAME: &str = "console";
 
 /// Adds the objects of the console.
@@ -163,7 +164,8 @@ fn ingress_of(cluster: &ValidatedCluster, spec: &api::ConsoleIngressSpec) -> Ing
     }
 }
 
-/// The address of the console within the Kubernetes cluster, and that of its Ingress if it has a host.
+/// The address of the console within the Kubernetes cluster, and that of its Ingress if it has a
+/// host.
 pub(crate) fn addresses(
     cluster: &ValidatedCluster,
     console: &ValidatedConsole,

@@ -1,12 +1,13 @@
-//! Builds every Kubernetes object of a cluster from a [`ValidatedCluster`] alone. The same input gives the same
-//! objects, byte for byte.
+//! Builds every Kubernetes object of a cluster from a [`ValidatedCluster`] alone. The same input
+//! gives the same objects, byte for byte.
 //!
-//! Four fields of an existing StatefulSet cannot be changed, so they are fixed here: `podManagementPolicy: Parallel`,
-//! the service name, the selector labels, and the name `data` of the volume claim. With `updateStrategy: OnDelete`,
-//! [`crate::plan`] decides the order of restarts.
+//! Four fields of an existing StatefulSet cannot be changed, so they are fixed here:
+//! `podManagementPolicy: Parallel`, the service name, the selector labels, and the name `data` of
+//! the volume claim. With `updateStrategy: OnDelete`, [`crate::plan`] decides the order of
+//! restarts.
 //!
-//! Invariants: no object's name contains a role, because roles move between brokers. A broker's advertised address is
-//! the ClusterIP of its own Service, so it survives restarts.
+//! Invariants: no object's name contains a role, because roles move between brokers. A broker's
+//! advertised address is the ClusterIP of its own Service, so it survives restarts.
 
 mod access;
 mod backup;
@@ -20,23 +21,22 @@ mod stateful_set;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
-use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
-use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-
-use crate::api::{AccessType, ClusterMode, GROUP, ReplicaRole, VERSION};
-use crate::validate::ValidatedCluster;
-
 pub use backup::{BACKUP, GROUPS_KEY, RESTORE};
 pub(crate) use config::with_dynamic_part;
 pub use config::{
     DYNAMIC_MARK, PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, config_hash,
     name_server_conf, raft_address, write_properties,
 };
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
+use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 pub use security::{TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of};
+
+use crate::api::{AccessType, ClusterMode, GROUP, ReplicaRole, VERSION};
+use crate::validate::ValidatedCluster;
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
@@ -46,7 +46,8 @@ pub const NAME_SERVER_EXTERNAL_PORT: i32 = 9878;
 pub const BROKER_PORT: i32 = 10911;
 /// Fast port of a broker, which serves everything but pulls.
 pub const BROKER_VIP_PORT: i32 = 10909;
-/// Port of a broker for gRPC clients. Clients rely on its distance from the main port, which is the same on all brokers.
+/// Port of a broker for gRPC clients. Clients rely on its distance from the main port, which is the
+/// same on all brokers.
 pub const BROKER_GRPC_PORT: i32 = 8081;
 /// Port of a broker for gRPC clients outside of the Kubernetes cluster.
 pub const BROKER_GRPC_EXTERNAL_PORT: i32 = 8082;
@@ -73,19 +74,20 @@ pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
 pub const LABEL_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Value of [`LABEL_MANAGED_BY`].
 pub const MANAGED_BY: &str = "rocketcluster-operator";
-/// Hash of the content of a ConfigMap, for people. The operator compares the hashes that processes report.
+/// Hash of the content of a ConfigMap, for people. The operator compares the hashes that processes
+/// report.
 pub const ANNOTATION_CONFIG_HASH: &str = "rocketcluster.io/config-hash";
 
-/// The keys, separated by commas, that were set in the running brokers of a group. When the spec no longer contains
-/// one, the operator sets it back to its default.
+/// The keys, separated by commas, that were set in the running brokers of a group. When the spec no
+/// longer contains one, the operator sets it back to its default.
 pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 
 /// The operator's version that made a StatefulSet's pod template and configuration.
 pub const ANNOTATION_VERSION: &str = "rocketcluster.io/operator-version";
 /// Fingerprint of the spec that they were made from ([`crate::asked`]).
 pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/spec-hash";
-/// The pod template as it was applied. A later version of the operator keeps it until the cluster's turn, and manual
-/// changes are undone with it.
+/// The pod template as it was applied. A later version of the operator keeps it until the cluster's
+/// turn, and manual changes are undone with it.
 pub const ANNOTATION_TEMPLATE: &str = "rocketcluster.io/pod-template";
 /// Hashes of the configuration files, by ordinal. Keys that running brokers take do not count.
 pub const ANNOTATION_FILES: &str = "rocketcluster.io/config-files";
@@ -94,11 +96,13 @@ pub const ANNOTATION_FILES: &str = "rocketcluster.io/config-files";
 pub const ANNOTATION_SIZE: &str = "rocketcluster.io/size";
 /// On the StatefulSet of a broker group that takes no new messages: why.
 pub const ANNOTATION_CLOSED: &str = "rocketcluster.io/closed";
-/// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without any check.
+/// On a pod: `in-turn` restarts it when the checks of a rolling restart allow it, `now` without any
+/// check.
 pub const ANNOTATION_RESTART: &str = "rocketcluster.io/restart";
 /// On a pod: rolling restarts do not wait for it.
 pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";
-/// On a pod: `true` gives the broker an empty volume, and it copies everything from its master or leader.
+/// On a pod: `true` gives the broker an empty volume, and it copies everything from its master or
+/// leader.
 pub const ANNOTATION_REBUILD: &str = "rocketcluster.io/rebuild";
 
 /// Path of the configuration files in a pod.
@@ -139,7 +143,8 @@ pub struct ClusterObjects {
     pub network_policies: Vec<NetworkPolicy>,
     /// Applied after the others, because their pods need them.
     pub stateful_sets: Vec<StatefulSet>,
-    /// The console's. They come last, so that a problem with them keeps nothing else from being changed.
+    /// The console's. They come last, so that a problem with them keeps nothing else from being
+    /// changed.
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
 }
@@ -295,7 +300,8 @@ pub fn selector(
     labels
 }
 
-/// Name, namespace, labels and owner of an object. Kubernetes deletes it together with its RocketCluster.
+/// Name, namespace, labels and owner of an object. Kubernetes deletes it together with its
+/// RocketCluster.
 fn meta(
     cluster: &ValidatedCluster,
     name: String,
@@ -313,8 +319,8 @@ fn meta(
                 name: cluster.name.clone(),
                 uid: uid.clone(),
                 controller: Some(true),
-                // This would need the permission to set finalizers on RocketClusters, and nothing here has to wait for
-                // the deletion.
+                // This would need the permission to set finalizers on RocketClusters, and nothing
+                // here has to wait for the deletion.
                 block_owner_deletion: None,
             }]
         }),
@@ -453,8 +459,8 @@ fn name_server_service(cluster: &ValidatedCluster) -> Service {
     }
 }
 
-/// The Service for brokers. It also contains name servers that are not ready, because a new name server is ready only
-/// when brokers have registered.
+/// The Service for brokers. It also contains name servers that are not ready, because a new name
+/// server is ready only when brokers have registered.
 fn name_server_nodes_service(cluster: &ValidatedCluster) -> Service {
     Service {
         metadata: meta(
@@ -511,9 +517,9 @@ fn broker_group_service(cluster: &ValidatedCluster, group: i32) -> Service {
     }
 }
 
-/// The Service of one broker. Its ClusterIP is the broker's address and stays the same when the pod restarts or moves.
-/// It also contains a pod that is not ready: clients want exactly this broker, and a broker that is stopping still
-/// serves pulls.
+/// The Service of one broker. Its ClusterIP is the broker's address and stays the same when the pod
+/// restarts or moves. It also contains a pod that is not ready: clients want exactly this broker,
+/// and a broker that is stopping still serves pulls.
 fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Service {
     let mut open = vec![
         ("remoting", BROKER_PORT),
@@ -548,9 +554,9 @@ fn broker_service(cluster: &ValidatedCluster, group: i32, ordinal: i32) -> Servi
     }
 }
 
-/// Allows Kubernetes to evict one pod of a group at a time. A pod that has not caught up is not ready and counts as
-/// missing. So two of three dledger members always run with the whole log, and a master's node is not drained before
-/// its slave can serve the consumers.
+/// Allows Kubernetes to evict one pod of a group at a time. A pod that has not caught up is not
+/// ready and counts as missing. So two of three dledger members always run with the whole log, and
+/// a master's node is not drained before its slave can serve the consumers.
 fn disruption_budget(
     cluster: &ValidatedCluster,
     name: String,

@@ -32,7 +32,8 @@ pub fn group_of(pod: &str) -> Option<i32> {
     owner.ends_with("-broker").then(|| group.parse().ok())?
 }
 
-/// DNS name of a broker's pod, for the other brokers of its group. It also resolves while the pod is not ready.
+/// DNS name of a broker's pod, for the other brokers of its group. It also resolves while the pod
+/// is not ready.
 pub fn broker_pod_host(cluster: &str, namespace: &str, group: i32, ordinal: i32) -> String {
     format!(
         "{}.{}",
@@ -84,7 +85,8 @@ pub fn admin_secret(cluster: &str) -> String {
 /// Ends the name of a Secret with the first password of the brokers.
 const INTERNAL: &str = "-rocketmq-internal";
 
-/// Name of the Secret with the user of brokers, console and operator. `number` is `brokersPassword` of the spec.
+/// Name of the Secret with the user of brokers, console and operator. `number` is `brokersPassword`
+/// of the spec.
 pub fn internal_secret(cluster: &str, number: i32) -> String {
     match number {
         1 => format!("{cluster}{INTERNAL}"),

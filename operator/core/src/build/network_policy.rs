@@ -19,8 +19,8 @@ use crate::validate::ValidatedCluster;
 /// The label with which Kubernetes marks every namespace.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
-/// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come from the node, which
-/// every policy admits.
+/// Admits clients, the other pods of the cluster, the operator, and readers of metrics. Probes come
+/// from the node, which every policy admits.
 pub(super) fn build(cluster: &ValidatedCluster) -> Option<NetworkPolicy> {
     if !cluster.network_policy.enabled {
         return None;

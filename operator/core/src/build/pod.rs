@@ -62,8 +62,8 @@ pub(super) fn template(pod: &PodTemplateParams<'_>) -> PodTemplateSpec {
                     .unwrap_or_else(|| names::service_account(&pod.cluster.name)),
             ),
             automount_service_account_token: Some(false),
-            // Otherwise a Service named `rocketmq` would add ROCKETMQ_… variables to the environment, and the servers
-            // read those as configuration.
+            // Otherwise a Service named `rocketmq` would add ROCKETMQ_… variables to the
+            // environment, and the servers read those as configuration.
             enable_service_links: Some(false),
             security_context: Some(pod_security(overrides.user_id)),
             termination_grace_period_seconds: Some(pod.grace_seconds),
@@ -154,11 +154,11 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
                 .collect(),
         ),
         resources: Some(pod.resources.clone()),
-        // The last output of a failed process becomes part of the pod's status, and the operator shows it in a
-        // condition. This helps above all with a wrong value in `config`.
+        // The last output of a failed process becomes part of the pod's status, and the operator
+        // shows it in a condition. This helps above all with a wrong value in `config`.
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
-        // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem would restart all
-        // brokers at once.
+        // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem
+        // would restart all brokers at once.
         startup_probe: (!is_console).then(|| probe("http", "/startupz", 1, STARTUP_SECONDS)),
         readiness_probe: Some(if is_console {
             probe(console::PORT_NAME, "/livez", 2, 2)
@@ -238,8 +238,8 @@ fn pod_security(user_id: Option<i64>) -> PodSecurityContext {
     }
 }
 
-/// Keeps pods on different nodes: with `Required` the brokers of a group, or the name servers, never share a node. All
-/// other pods of the same kind share a node only if there are not enough.
+/// Keeps pods on different nodes: with `Required` the brokers of a group, or the name servers,
+/// never share a node. All other pods of the same kind share a node only if there are not enough.
 fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     // There is only one.
     if pod.component == ClusterComponent::Console {

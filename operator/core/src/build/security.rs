@@ -191,7 +191,8 @@ pub(super) fn volumes(
     cluster: &ValidatedCluster,
     component: ClusterComponent,
 ) -> impl Iterator<Item = (Volume, VolumeMount)> {
-    // The console has no business with the servers' key, unless it has to show a certificate itself.
+    // The console has no business with the servers' key, unless it has to show a certificate
+    // itself.
     let only_ca = component == ClusterComponent::Console
         && !cluster.security.requires_client_certificates
         && !console_allows_changes(cluster);

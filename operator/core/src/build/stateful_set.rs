@@ -23,8 +23,8 @@ use crate::validate::{GroupCloseReason, ValidatedCluster};
 
 /// Seconds that a name server has for its stop; it only closes connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
-/// Seconds that a broker has for its stop in addition to `shutdownDrainMs`: it refuses sends until none arrive,
-/// unregisters, and flushes.
+/// Seconds that a broker has for its stop in addition to `shutdownDrainMs`: it refuses sends until
+/// none arrive, unregisters, and flushes.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 60;
 
 pub(super) fn name_server(cluster: &ValidatedCluster) -> StatefulSet {

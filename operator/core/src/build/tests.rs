@@ -248,8 +248,8 @@ fn the_objects_of_groups_with_copies() {
     }
 }
 
-/// A mode change must not change the pod template, because that would restart all pods. Only the master's file may
-/// differ.
+/// A mode change must not change the pod template, because that would restart all pods. Only the
+/// master's file may differ.
 #[test]
 fn modes_that_change_into_each_other_share_their_pod_template() {
     let template = |spec: serde_json::Value| {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BrokerConfigUpdate, ObservedCluster};
+use super::{BrokerConfigUpdate, ObservedCluster, desired_pods};
 use crate::build::{
     ANNOTATION_DYNAMIC_KEYS, ClusterComponent, ClusterObjects, broker_dynamic, dynamic_keys,
     set_dynamic_keys,
@@ -10,13 +10,11 @@ use crate::build::{
 use crate::keys;
 use crate::validate::ValidatedCluster;
 
-use super::desired_pods;
-
-/// The values to set, for the brokers that answer. A key that was removed from the spec is set to its default once.
-/// Keys that were never in the spec belong to the user and are not touched.
+/// The values to set, for the brokers that answer. A key that was removed from the spec is set to
+/// its default once. Keys that were never in the spec belong to the user and are not touched.
 ///
-/// The group's ConfigMap lists the keys that were set, until they are set back. So this also works after a restart of
-/// the operator.
+/// The group's ConfigMap lists the keys that were set, until they are set back. So this also works
+/// after a restart of the operator.
 pub(super) fn configure(
     cluster: &ValidatedCluster,
     objects: &mut ClusterObjects,
@@ -60,7 +58,7 @@ pub(super) fn configure(
         };
         for key in dropped {
             if let Some(known) = keys::broker_key(key)
-                && compare(key, known.default)
+                && compare(key, &known.default_value())
             {
                 still_given
                     .entry(place.group)

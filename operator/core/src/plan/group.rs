@@ -1,13 +1,15 @@
-//! The observed state of a broker group: which broker accepts sends, and how far the others are behind.
+//! The observed state of a broker group: which broker accepts sends, and how far the others are
+//! behind.
 
 use super::{ObservedCluster, ObservedPod, RaftMemberStatus, ReplicationStatus};
 use crate::api::{ClusterMode, ReplicaRole};
 use crate::build::{configured_role, names};
 use crate::validate::ValidatedCluster;
 
-/// A broker counts as caught up if it is at most this many bytes behind its master. This is the broker's own limit for
-/// readiness (`haReadyMaxLagBytes`, 8 MiB) plus the same again, because the two ends of the log are read one after the
-/// other. While the master stops, the slave copies the rest.
+/// A broker counts as caught up if it is at most this many bytes behind its master. This is the
+/// broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB) plus the same again, because the
+/// two ends of the log are read one after the other. While the master stops, the slave copies the
+/// rest.
 pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
@@ -21,7 +23,8 @@ pub struct ReplicaState {
     pub broker_id: Option<i64>,
     /// Bytes behind its master, if both ends are known; 0 for the master itself.
     pub lag_bytes: Option<i64>,
-    /// Whether it follows its master and has caught up; `None` if no master answers. True for the master itself.
+    /// Whether it follows its master and has caught up; `None` if no master answers. True for the
+    /// master itself.
     pub in_sync: Option<bool>,
     /// Whether it may vote in a dledger group, if a leader reports it.
     pub voter: Option<bool>,
@@ -62,7 +65,8 @@ impl RaftGroupState {
         voters / 2 + 1
     }
 
-    /// How many voters with the whole log are left while this member is down, and how many are needed.
+    /// How many voters with the whole log are left while this member is down, and how many are
+    /// needed.
     pub fn quorum_without(&self, id: &str) -> (usize, usize) {
         let left = self.active.iter().filter(|voter| *voter != id).count();
         (left, Self::quorum(self.voters.len()))
@@ -135,8 +139,8 @@ impl BrokerGroupState {
                         broker.lag_bytes = Some((end - own).max(0));
                     }
                     let caught_up = broker.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
-                    // If the master does not report this slave, it may see it under the address of a proxy. Then the
-                    // slave's own report counts.
+                    // If the master does not report this slave, it may see it under the address of
+                    // a proxy. Then the slave's own report counts.
                     let ip = pod.and_then(|pod| pod.ip.as_deref());
                     let known = slaves.iter().find(|s| Some(s.ip.as_str()) == ip);
                     let follows = known.map_or(pod.is_some_and(|pod| pod.ready), |s| s.in_sync);
@@ -217,7 +221,8 @@ impl BrokerGroupState {
     }
 }
 
-/// A lag in coarse steps, such as "more than 64 MiB behind", so that a condition does not change with every byte.
+/// A lag in coarse steps, such as "more than 64 MiB behind", so that a condition does not change
+/// with every byte.
 pub fn describe_lag(lag_bytes: i64) -> String {
     let mib = (lag_bytes.max(0) >> 20).max(1);
     let step = 1_i64 << (63 - mib.leading_zeros());

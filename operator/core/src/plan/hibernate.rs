@@ -1,4 +1,5 @@
-//! Stops all pods of a cluster and keeps everything else: volumes, addresses, and the size of each group.
+//! Stops all pods of a cluster and keeps everything else: volumes, addresses, and the size of each
+//! group.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 
@@ -16,7 +17,8 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedCluster, observed: &ObservedClus
     }
 }
 
-/// Lets every StatefulSet stop its pods. Kubernetes would delete the volumes with them if `whenScaled` were `Delete`.
+/// Lets every StatefulSet stop its pods. Kubernetes would delete the volumes with them if
+/// `whenScaled` were `Delete`.
 pub(super) fn stop_all(objects: &mut ClusterObjects) {
     for set in &mut objects.stateful_sets {
         let Some(spec) = &mut set.spec else { continue };

@@ -1,8 +1,9 @@
 //! Which brokers restart at the same time. One after the other, large clusters would need too long.
 //!
-//! Each of them belongs to another group, and nothing else restarts until all are healthy again. The first master and the
-//! first slave with new settings are the only ones in their role, so that a bad change stops there. Clients can always
-//! send to every topic, except to those that only one group has.
+//! Each of them belongs to another group, and nothing else restarts until all are healthy again.
+//! The first master and the first slave with new settings are the only ones in their role, so that
+//! a bad change stops there. Clients can always send to every topic, except to those that only one
+//! group has.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +40,8 @@ pub(super) struct CanaryStatus {
     pub(super) slave: bool,
 }
 
-/// Chooses the brokers that restart now: always the first candidate, and others that may go with it. Each group has one
-/// candidate at most.
+/// Chooses the brokers that restart now: always the first candidate, and others that may go with
+/// it. Each group has one candidate at most.
 pub(super) fn choose(
     cluster: &ValidatedCluster,
     observed: &ObservedCluster,
@@ -84,7 +85,8 @@ pub(super) fn choose(
 struct TopicAvailability<'a> {
     /// The topics of each group that takes messages.
     of_groups: BTreeMap<i32, Vec<&'a str>>,
-    /// The number of groups that take messages of a topic. Topics that only one group has are left out.
+    /// The number of groups that take messages of a topic. Topics that only one group has are left
+    /// out.
     groups: BTreeMap<&'a str, usize>,
     /// All masters have told their topics.
     is_complete: bool,

@@ -1,7 +1,9 @@
-//! Gives a broker an empty volume when a user asks for it. It then copies everything from its master or leader.
+//! Gives a broker an empty volume when a user asks for it. It then copies everything from its
+//! master or leader.
 //!
-//! A volume is deleted only while all other brokers of its group are healthy and have everything, and while nothing else
-//! changes. The request is an annotation of the pod and ends with it, so it is carried out once.
+//! A volume is deleted only while all other brokers of its group are healthy and have everything,
+//! and while nothing else changes. The request is an annotation of the pod and ends with it, so it
+//! is carried out once.
 
 use std::collections::BTreeSet;
 
@@ -126,7 +128,8 @@ fn rebuild_blocker(
         }
         let of_other = (other.component == ClusterComponent::Broker)
             .then(|| BrokerGroupState::observe(cluster, observed, other.group));
-        // Brokers that are not ready need not wait for each other, for example after a disk with several volumes was lost.
+        // Brokers that are not ready need not wait for each other, for example after a disk with
+        // several volumes was lost.
         match check_healthy(observed, other, of_other.as_ref()) {
             Err(unwell) if pod.ready || unwell.availability == PodAvailability::Away => {
                 return Some(unwell.why);

@@ -1,12 +1,12 @@
 //! Changes the size of groups step by step, and the members of dledger groups.
 //!
-//! New slaves are added at once. Slaves are removed one by one, when the master runs with the current settings and the
-//! remaining slaves have caught up.
+//! New slaves are added at once. Slaves are removed one by one, when the master runs with the
+//! current settings and the remaining slaves have caught up.
 //!
-//! Members of a dledger group are added and removed one at a time, because each change changes what a majority is. A
-//! new member is started, then added to the group, and it must catch up before the next change. Before a member is
-//! stopped, it transfers its leadership and the leader removes it from the group. A member that lost its volume stays a
-//! member; it catches up by itself.
+//! Members of a dledger group are added and removed one at a time, because each change changes what
+//! a majority is. A new member is started, then added to the group, and it must catch up before the
+//! next change. Before a member is stopped, it transfers its leadership and the leader removes it
+//! from the group. A member that lost its volume stays a member; it catches up by itself.
 
 use super::group::{BrokerGroupState, RaftGroupState, describe_lag};
 use super::update::build_effective;
@@ -97,7 +97,8 @@ impl GroupResizer<'_> {
         names::broker_pod(&self.cluster.name, self.seen.group, ordinal)
     }
 
-    /// Removes one slave if it is not needed any more. Returns the number of pods that should exist now.
+    /// Removes one slave if it is not needed any more. Returns the number of pods that should exist
+    /// now.
     fn scale_in_slaves(&self, staged: &mut ResizePlan) -> i32 {
         match self.slave_removal_blocker() {
             Some(why) => {
@@ -132,7 +133,8 @@ impl GroupResizer<'_> {
         Some(format!("{} has caught up", behind.pod))
     }
 
-    /// Takes one step towards the requested members. Returns the number of pods that should exist now.
+    /// Takes one step towards the requested members. Returns the number of pods that should exist
+    /// now.
     fn members(&self, staged: &mut ResizePlan) -> i32 {
         let (seen, live) = (&self.seen, self.live);
         let wanted = self.cluster.broker.replicas_per_group;
@@ -156,7 +158,8 @@ impl GroupResizer<'_> {
                 why,
             })
         };
-        // The pods that should be members. The pod that will be removed stays a member until the leader has removed it.
+        // The pods that should be members. The pod that will be removed stays a member until the
+        // leader has removed it.
         let stays = live.min(wanted.max(live - 1));
         for ordinal in 0..stays {
             let id = names::member_id(ordinal);

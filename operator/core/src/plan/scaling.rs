@@ -1,17 +1,20 @@
 //! Adds and removes whole broker groups.
 //!
-//! A new group takes no messages until it has the topics and consumer groups of the others. Ordered topics are left out,
-//! because with more queues a key goes to another queue, unless the user names them in `rebalanceTopics`.
+//! A new group takes no messages until it has the topics and consumer groups of the others. Ordered
+//! topics are left out, because with more queues a key goes to another queue, unless the user names
+//! them in `rebalanceTopics`.
 //!
 //! Groups are removed one at a time, the highest first:
-//! 1. The groups that stay get all its topics and consumer groups, with at least as many writable queues.
+//! 1. The groups that stay get all its topics and consumer groups, with at least as many writable
+//!    queues.
 //! 2. It takes no new messages. Clients hear that with their next routes.
 //! 3. When no message has arrived for a while and consumers have read everything, it is removed.
 //!
-//! A group whose master is gone can do none of this. It is removed when the user gives it up in `lostBrokerGroups`.
+//! A group whose master is gone can do none of this. It is removed when the user gives it up in
+//! `lostBrokerGroups`.
 //!
-//! Until then, a larger number in the spec opens the group again. The StatefulSet of a closed group has a note, so
-//! nothing else has to be remembered.
+//! Until then, a larger number in the spec opens the group again. The StatefulSet of a closed group
+//! has a note, so nothing else has to be remembered.
 
 pub(super) mod lost;
 
@@ -27,7 +30,8 @@ use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION, names};
 use crate::topics::{FIFO, MESSAGE_TYPE};
 use crate::validate::{GroupCloseReason, ValidatedCluster};
 
-/// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that the group is closed.
+/// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that
+/// the group is closed.
 pub const QUIET_MS: i64 = 60_000;
 
 /// The topics and consumer groups of a broker, without the topics that every broker makes itself.
@@ -125,8 +129,8 @@ pub struct RequiredReports {
     pub unread: Option<i32>,
 }
 
-/// Which of these reports the next plan needs. They can be long, so they are read only while groups come or go, or while
-/// brokers of several groups restart together.
+/// Which of these reports the next plan needs. They can be long, so they are read only while groups
+/// come or go, or while brokers of several groups restart together.
 pub fn required_reports(cluster: &ValidatedCluster, observed: &ObservedCluster) -> RequiredReports {
     if cluster.hibernated || cluster.paused {
         return RequiredReports::default();
@@ -207,8 +211,8 @@ fn recorded_close_reason(
     GroupCloseReason::from_text(note)
 }
 
-/// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If nothing may be done,
-/// everything stays as it is.
+/// Decides which groups exist now and which of them are closed, and stores that in `cluster`. If
+/// nothing may be done, everything stays as it is.
 pub(super) fn scale(
     cluster: &mut ValidatedCluster,
     observed: &ObservedCluster,
@@ -277,7 +281,8 @@ impl ScalingPlanner<'_> {
             .ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
     }
 
-    /// The masters of these groups, or which one has not answered. Groups that the user has given up do not count.
+    /// The masters of these groups, or which one has not answered. Groups that the user has given
+    /// up do not count.
     fn masters_of(
         &self,
         groups: impl Iterator<Item = i32>,
@@ -424,8 +429,8 @@ impl ScalingPlanner<'_> {
         self.scaling.copies.dedup();
     }
 
-    /// Corrects the list of queues of an order topic in the name servers, if it has one: all these groups are in it, or
-    /// `leaving` is not.
+    /// Corrects the list of queues of an order topic in the name servers, if it has one: all these
+    /// groups are in it, or `leaving` is not.
     fn update_order_topic(
         &mut self,
         topic: &str,
@@ -581,7 +586,8 @@ impl ScalingPlanner<'_> {
     }
 }
 
-/// What the groups that stay do not have, or have with fewer writable queues than the group that leaves.
+/// What the groups that stay do not have, or have with fewer writable queues than the group that
+/// leaves.
 fn metadata_to_migrate(
     from: &str,
     own: &BrokerInventory,
@@ -620,8 +626,8 @@ fn metadata_to_migrate(
         .collect()
 }
 
-/// The list of an order topic without the broker that leaves, or with all these brokers; `None` if it is right already.
-/// A list never becomes empty.
+/// The list of an order topic without the broker that leaves, or with all these brokers; `None` if
+/// it is right already. A list never becomes empty.
 fn corrected_order_conf(
     list: &str,
     leaving: Option<&str>,

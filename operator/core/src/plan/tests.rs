@@ -57,8 +57,8 @@ fn a_roll_goes_one_by_one_name_servers_first() {
         order.push(restart.pod.clone());
         let pod = pod(&mut observed, &restart.pod);
         assert_eq!(pod.uid, restart.uid);
-        // The pod is first terminating, then new and not ready, then ready and not registered. Meanwhile no other pod
-        // may restart.
+        // The pod is first terminating, then new and not ready, then ready and not registered.
+        // Meanwhile no other pod may restart.
         pod.terminating = true;
         let name = restart.pod.clone();
         assert_eq!(plan(&cluster, &observed).restart, None);
@@ -140,8 +140,8 @@ fn a_broken_pod_goes_first_and_a_bad_image_stops_at_one_pod() {
         Some("demo-namesrv-1: ImagePullBackOff")
     );
     assert_eq!(stopped.outdated.len(), 3);
-    // The user repairs the image, which makes a third revision. The broken pod is replaced first, although it is not
-    // ready.
+    // The user repairs the image, which makes a third revision. The broken pod is replaced first,
+    // although it is not ready.
     for set in &mut observed.stateful_sets {
         set.status.as_mut().unwrap().update_revision = Some("r3".to_owned());
     }
@@ -454,7 +454,8 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
-    // n2 came back without its volume, so it may not vote. It restarts first, and no other pod restarts meanwhile.
+    // n2 came back without its volume, so it may not vote. It restarts first, and no other pod
+    // restarts meanwhile.
     peer(&mut observed, "n2", |peer| peer.recovered = false);
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-2"));
     pod(&mut observed, "demo-broker-0-2").revision = Some("r2".to_owned());
@@ -569,7 +570,8 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
     for server in ["demo-namesrv-0", "demo-namesrv-1"] {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
-    // A name server that has just restarted does not have all registrations yet. The plan waits for them.
+    // A name server that has just restarted does not have all registrations yet. The plan waits for
+    // them.
     let mut unheard = observed.clone();
     let leader = pod(&mut unheard, "demo-broker-0-1");
     leader.server.as_mut().unwrap().registered = false;

@@ -1,8 +1,8 @@
 //! Keeps what a new version of the operator would change, until it is the cluster's turn.
 //!
-//! Each StatefulSet has notes of what its pod template and configuration were made from. If the new version builds
-//! something else although the user asks for the same, the old template and files stay. A change of the spec brings the
-//! new ones along, because the pods restart anyway.
+//! Each StatefulSet has notes of what its pod template and configuration were made from. If the new
+//! version builds something else although the user asks for the same, the old template and files
+//! stay. A change of the spec brings the new ones along, because the pods restart anyway.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,8 @@ struct PinnedPodSettings {
     version: String,
 }
 
-/// `None` if nothing has to stay: the new version builds the same, or the user asks for something else.
+/// `None` if nothing has to stay: the new version builds the same, or the user asks for something
+/// else.
 fn pinned_settings(
     built: &StatefulSet,
     files: &ConfigMap,

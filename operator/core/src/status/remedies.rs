@@ -1,5 +1,6 @@
-//! What a user can do about a pod that Kubernetes does not create, place or start. Kubernetes has no codes for these
-//! reasons, so they are recognized by their texts. An unknown text just has no remedy.
+//! What a user can do about a pod that Kubernetes does not create, place or start. Kubernetes has
+//! no codes for these reasons, so they are recognized by their texts. An unknown text just has no
+//! remedy.
 
 /// Parts of messages of Kubernetes, each with the remedy. The first one that fits counts.
 const REMEDIES: &[(&str, &str)] = &[

@@ -244,7 +244,8 @@ fn a_group_that_leaves_gets_nothing_new_and_one_that_came_later_no_ordered_topic
             .collect();
         changes
     };
-    // What is on the group that leaves keeps to its object, so that nobody copies other settings from there.
+    // What is on the group that leaves keeps to its object, so that nobody copies other settings
+    // from there.
     assert_eq!(
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]

@@ -1,5 +1,5 @@
-//! The same wrong inputs are given to the rules of the API server (the definition's CEL rules, without a server) and to
-//! `validate`.
+//! The same wrong inputs are given to the rules of the API server (the definition's CEL rules,
+//! without a server) and to `validate`.
 
 use serde_json::json;
 

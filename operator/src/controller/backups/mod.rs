@@ -1,5 +1,6 @@
-//! The controller of backups on request: `RocketBackup`. It asks the sidecar of each group's master until all have saved
-//! their stores. The sidecars keep their part under the name of the object, so a repeated request changes nothing.
+//! The controller of backups on request: `RocketBackup`. It asks the sidecar of each group's master
+//! until all have saved their stores. The sidecars keep their part under the name of the object, so
+//! a repeated request changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;

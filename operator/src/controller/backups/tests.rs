@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use super::*;
-use crate::fixtures::FakeKube;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
+
+use super::*;
+use crate::fixtures::FakeKube;
 
 /// Sidecars by address, with the wishes that each has got.
 #[derive(Default)]

@@ -46,8 +46,8 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     assert!(fake.state().reads > before);
 }
 
-/// In an hour without changes, a cluster's objects are read a few times. All other looks cost nothing, as the test above
-/// shows, so they are left out here. `CLUSTERS=500` tests as many.
+/// In an hour without changes, a cluster's objects are read a few times. All other looks cost
+/// nothing, as the test above shows, so they are left out here. `CLUSTERS=500` tests as many.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     let clusters: u32 = std::env::var("CLUSTERS")

@@ -1,6 +1,7 @@
-//! Many short runs from random seeds. In each, users change a running cluster, and the operator is disturbed: its process
-//! dies before or after any call, calls fail or lose their responses, its watch is late, and the rest of Kubernetes acts
-//! between two of its calls. Every run must end as if nothing had happened, and no pod may be restarted out of turn.
+//! Many short runs from random seeds. In each, users change a running cluster, and the operator is
+//! disturbed: its process dies before or after any call, calls fail or lose their responses, its
+//! watch is late, and the rest of Kubernetes acts between two of its calls. Every run must end as
+//! if nothing had happened, and no pod may be restarted out of turn.
 //!
 //! `RUNS=n` makes n runs, `SEED=n` repeats one.
 
@@ -138,7 +139,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     }
 }
 
-/// The user withdraws requests for empty volumes. Only those of name servers, masters and leaders may be left.
+/// The user withdraws requests for empty volumes. Only those of name servers, masters and leaders
+/// may be left.
 fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
     for pod in fake.names("pods") {
         let mut asked = Value::Null;

@@ -45,8 +45,8 @@ pub trait MetadataAdmin: Send + Sync + 'static {
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Deletes the routes of what was deleted in all brokers of a cluster. `name_servers` is a list such as
-    /// `host:port;host2:port`.
+    /// Deletes the routes of what was deleted in all brokers of a cluster. `name_servers` is a list
+    /// such as `host:port;host2:port`.
     fn delete_routes<'a>(
         &'a self,
         name_servers: &'a str,
@@ -62,7 +62,8 @@ const MAX_CACHE_ENTRIES: usize = 10_000;
 /// The implementation over RocketMQ's protocol.
 pub struct RemotingMetadataAdmin {
     admin: AdminClient,
-    /// The last response of each broker. A broker can say in a few bytes that its table has not changed.
+    /// The last response of each broker. A broker can say in a few bytes that its table has not
+    /// changed.
     known: Arc<Mutex<HashMap<(String, MetadataKind), CachedMetadata>>>,
 }
 

@@ -1,9 +1,10 @@
-//! The controller of topics, consumer groups and users: `RocketTopic`, `RocketConsumerGroup` and `RocketUser`.
+//! The controller of topics, consumer groups and users: `RocketTopic`, `RocketConsumerGroup` and
+//! `RocketUser`.
 //!
-//! One reconcile looks at all objects of one RocketCluster together, because the oldest of several objects counts, and
-//! because a broker sends its whole table at once: read the objects and the brokers → plan → note what is to be deleted
-//! with its object → change and delete → status. As in the other controller, a reconcile uses nothing that an earlier
-//! one remembered.
+//! One reconcile looks at all objects of one RocketCluster together, because the oldest of several
+//! objects counts, and because a broker sends its whole table at once: read the objects and the
+//! brokers → plan → note what is to be deleted with its object → change and delete → status. As in
+//! the other controller, a reconcile uses nothing that an earlier one remembered.
 
 mod brokers;
 mod users;
@@ -47,7 +48,8 @@ use super::{
 use crate::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
-/// Time until the next reconcile of a cluster without topics and groups. A new object causes one at once.
+/// Time until the next reconcile of a cluster without topics and groups. A new object causes one at
+/// once.
 const EMPTY_RESYNC_INTERVAL: Duration = Duration::from_secs(1_800);
 /// The same for a cluster whose only user is the first one. Its password may change in its Secret.
 const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
@@ -60,7 +62,8 @@ pub struct MetadataContext {
     pub brokers: Arc<dyn MetadataAdmin>,
 }
 
-/// Reconciles the topics and consumer groups of these namespaces (all, if there are none in the list) until `shutdown`.
+/// Reconciles the topics and consumer groups of these namespaces (all, if there are none in the
+/// list) until `shutdown`.
 pub async fn run(
     shared: Arc<MetadataContext>,
     namespaces: &[String],
@@ -224,7 +227,8 @@ async fn reconcile_metadata(
     }
     let client = context.clients.client(&namespace, &name);
     let needs_client = has_users || security.is_some_and(|security| security.tls.is_some());
-    // The other controller reads the Secrets. After a start of the operator it may not have done so yet.
+    // The other controller reads the Secrets. After a start of the operator it may not have done so
+    // yet.
     if client.is_none() && needs_client {
         return Ok(REQUEUE_INTERVAL);
     }
@@ -258,8 +262,8 @@ async fn reconcile_metadata(
     })
 }
 
-/// Writes to the status of all objects that nothing can be done. While a cluster is paused or hibernated, a status that is
-/// up to date stays.
+/// Writes to the status of all objects that nothing can be done. While a cluster is paused or
+/// hibernated, a status that is up to date stays.
 async fn report_blocked<K: KubeMetadataResource>(
     context: &ReconcileContext,
     namespace: &str,
@@ -284,7 +288,8 @@ struct ListedResources {
     declared: Vec<DesiredMetadata>,
     /// What belongs to the cluster itself and has no object: its first user.
     of_cluster: Vec<DesiredMetadata>,
-    /// Whether an object in the namespace cannot be read. It may belong to this cluster, so nothing may be deleted.
+    /// Whether an object in the namespace cannot be read. It may belong to this cluster, so nothing
+    /// may be deleted.
     some_unreadable: bool,
     /// The uids of all objects in the namespace that are not being deleted, of any cluster.
     live_uids: BTreeSet<String>,
@@ -296,7 +301,8 @@ impl ListedResources {
     }
 }
 
-/// The list comes from the API server and not from a cache: what an old list does not have would be deleted.
+/// The list comes from the API server and not from a cache: what an old list does not have would be
+/// deleted.
 async fn list_resources<K>(
     context: &ReconcileContext,
     namespace: &str,
@@ -498,7 +504,8 @@ async fn read(
     }
 }
 
-/// Makes the changes of one broker one after the other. After a failure of the connection, the rest would fail as well.
+/// Makes the changes of one broker one after the other. After a failure of the connection, the rest
+/// would fail as well.
 async fn apply_changes(
     shared: &MetadataContext,
     kind: MetadataKind,
@@ -533,7 +540,8 @@ async fn apply_changes(
     failures
 }
 
-/// Deletes what lost its object: in the brokers first, because a broker that still has a topic registers it again.
+/// Deletes what lost its object: in the brokers first, because a broker that still has a topic
+/// registers it again.
 async fn delete(
     shared: &MetadataContext,
     cluster: &RocketCluster,
@@ -738,7 +746,8 @@ impl DeletionList {
             return Ok(());
         }
         let name = names::deletion_list(&cluster.name_any());
-        // Without the label of managed objects, the other controller does not take it for one of its own.
+        // Without the label of managed objects, the other controller does not take it for one of
+        // its own.
         let map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",

@@ -1,4 +1,5 @@
-//! Reconciles of topics and consumer groups against the simulated Kubernetes in `fixtures` and brokers in memory.
+//! Reconciles of topics and consumer groups against the simulated Kubernetes in `fixtures` and
+//! brokers in memory.
 
 use std::sync::Mutex;
 
@@ -11,7 +12,8 @@ use super::*;
 use crate::controller::secrets;
 use crate::fixtures::{CrashPoint, FakeKube};
 
-/// Brokers by address, each with its topics. Consumer groups take the same way, so one table is enough.
+/// Brokers by address, each with its topics. Consumer groups take the same way, so one table is
+/// enough.
 #[derive(Clone, Default)]
 struct FakeMetadataAdmin {
     tables: Arc<Mutex<BTreeMap<String, MetadataTable>>>,
@@ -290,7 +292,8 @@ async fn what_was_deleted_while_nobody_looked_is_found() {
     );
 }
 
-/// The operator dies before or after each of its writes, and the object is deleted then. Its topic must go anyway.
+/// The operator dies before or after each of its writes, and the object is deleted then. Its topic
+/// must go anyway.
 #[tokio::test]
 async fn no_topic_is_forgotten_when_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {

@@ -46,7 +46,8 @@ impl UserSecretCache {
     }
 }
 
-/// Adds the passwords to the users of a cluster, and the cluster's first user. Makes the Secrets that are missing.
+/// Adds the passwords to the users of a cluster, and the cluster's first user. Makes the Secrets
+/// that are missing.
 pub(super) async fn add_passwords(
     shared: &MetadataContext,
     cluster: &RocketCluster,

@@ -143,7 +143,7 @@ pub(crate) fn page(
                 )
             })
             .collect();
-        let master = group.broker_addrs.get(&admin::MASTER_ID);
+        let master = group.broker_addrs.get(&protocol::constants::MASTER_ID);
         page.brokers += brokers.len();
         page.answering += brokers.iter().filter(|broker| broker.answers).count();
         page.groups.push(BrokerGroup {

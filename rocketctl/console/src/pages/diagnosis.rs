@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use protocol::body::{ConsumerRunningInfo, MessageModel, MessageQueue, SubscriptionData};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-use super::RETRY_PREFIX;
 use super::groups::QueueProgressRow;
 
 /// A consumer that has done nothing for this time although it could is reported (upstream:
@@ -60,8 +60,8 @@ const RETRYING: &str = "{} messages have failed and wait to be consumed again.";
 pub(crate) struct DiagnosisInput<'a> {
     pub(crate) now_ms: i64,
     pub(crate) model: Option<MessageModel>,
-    /// Connected clients, with their own reports; `None` if a client gives none, as those that speak gRPC.
-    /// `None` as a whole if no broker has answered.
+    /// Connected clients, with their own reports; `None` if a client gives none, as those that
+    /// speak gRPC. `None` as a whole if no broker has answered.
     pub(crate) members: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
     /// Brokers on which the group must not consume.
     pub(crate) disabled: &'a [String],
@@ -150,7 +150,7 @@ pub(crate) fn findings(evidence: &DiagnosisInput<'_>) -> Vec<DiagnosisFinding> {
     let retries: i64 = evidence
         .queues
         .iter()
-        .filter(|queue| queue.queue.topic.starts_with(RETRY_PREFIX))
+        .filter(|queue| queue.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
         .map(|queue| queue.lag)
         .sum();
     if retries > 0 {
@@ -173,7 +173,8 @@ fn different_subscriptions(
     }
     let (topic, expressions) = topics.into_iter().find(|(topic, expressions)| {
         // Members that do not subscribe to the topic at all count, too.
-        !topic.starts_with(RETRY_PREFIX) && expressions.values().max() != Some(&reports.len())
+        !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+            && expressions.values().max() != Some(&reports.len())
     })?;
     let missing = reports.len() - expressions.values().sum::<usize>();
     let nothing = (missing > 0).then(|| format!("– ({missing})"));
@@ -232,7 +233,7 @@ fn unread(
             info.is_some_and(|info| {
                 queues_of(info)
                     .iter()
-                    .all(|q| q.topic.starts_with(RETRY_PREFIX))
+                    .all(|q| q.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
             })
         })
         .map(|(client, _)| client.clone())
@@ -457,7 +458,8 @@ mod tests {
         assert_eq!(reasons(&with(false, &hanging), &still), ["blocked"]);
         let asleep = |q: &mut ProcessQueueInfo| q.last_pull_timestamp = NOW - 90_000;
         assert_eq!(reasons(&with(false, &asleep), &still), ["paused"]);
-        // Nothing to read: a queue that is not asked for is no problem. Failed messages wait in another topic.
+        // Nothing to read: a queue that is not asked for is no problem. Failed messages wait in
+        // another topic.
         assert_eq!(
             reasons(&with(false, &asleep), &[queue(0, 0, Some(false))]),
             ["failing"]

@@ -15,8 +15,8 @@ use crate::cache::MissingBrokers;
 
 /// Bytes of a body that a page shows.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
-/// An indented JSON document may have this many times the length of the longest body that is shown. A longer one is shown
-/// as it was sent.
+/// An indented JSON document may have this many times the length of the longest body that is shown.
+/// A longer one is shown as it was sent.
 const MAX_INDENTED: usize = 4;
 /// Bytes of a body in a list.
 const PREVIEW: usize = 200;
@@ -135,8 +135,8 @@ fn escape_control_chars(text: &str) -> String {
     text.replace("\r\n", "\n").chars().map(shown).collect()
 }
 
-/// Indents a JSON document without reading its values, so that numbers of any length stay as they are. `None` if the result
-/// has more than `most` bytes.
+/// Indents a JSON document without reading its values, so that numbers of any length stay as they
+/// are. `None` if the result has more than `most` bytes.
 fn indent(json: &str, most: usize) -> Option<String> {
     const MAX_DEPTH: usize = 64;
     let mut out = String::with_capacity(json.len() * 2);

@@ -1,5 +1,5 @@
-//! The data of each page, as plain functions over the responses of name servers and brokers. What a broker has not
-//! answered is `None`, never 0.
+//! The data of each page, as plain functions over the responses of name servers and brokers. What a
+//! broker has not answered is `None`, never 0.
 
 pub(crate) mod clients;
 pub(crate) mod cluster;
@@ -10,10 +10,8 @@ pub(crate) mod pending;
 pub(crate) mod topics;
 
 use admin::is_system_topic;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use serde::Serialize;
-
-pub(crate) const RETRY_PREFIX: &str = "%RETRY%";
-pub(crate) const DLQ_PREFIX: &str = "%DLQ%";
 
 /// Rows of a list on one page. Figures are asked for only for these.
 pub(crate) const PAGE_SIZE: usize = 20;
@@ -30,9 +28,9 @@ pub(crate) enum TopicKind {
 
 impl TopicKind {
     pub(crate) fn of(topic: &str) -> Self {
-        if topic.starts_with(RETRY_PREFIX) {
+        if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             Self::Retry
-        } else if topic.starts_with(DLQ_PREFIX) {
+        } else if topic.starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             Self::DeadLetters
         } else if is_system_topic(topic) {
             Self::System

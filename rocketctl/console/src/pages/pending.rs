@@ -1,4 +1,5 @@
-//! Messages that brokers hold back: until their delivery time, or until their transaction is decided.
+//! Messages that brokers hold back: until their delivery time, or until their transaction is
+//! decided.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::cache::{BrokerReport, DELAY_TOPIC, HALF_TOPIC, MissingBrokers, Pendin
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingMessagesPage {
-    /// Whether a broker has timers; `None` if none of those that answer has them, and others are silent.
+    /// Whether a broker has timers; `None` if none of those that answer has them, and others are
+    /// silent.
     pub(crate) timers: Option<bool>,
     /// With a delivery time; `None` if nothing is known of them, because a broker has not answered.
     pub(crate) topics: Option<Vec<TimerTopicRow>>,
@@ -44,8 +46,8 @@ pub(crate) struct DelayLevelRow {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingTransactionsRow {
     pub(crate) broker: String,
-    /// Messages since the oldest undecided one. Some of them may be decided. `None` if the broker has not
-    /// answered.
+    /// Messages since the oldest undecided one. Some of them may be decided. `None` if the broker
+    /// has not answered.
     pub(crate) at_most: Option<i64>,
 }
 
@@ -161,7 +163,8 @@ mod tests {
             };
             (MessageQueue::new(DELAY_TOPIC, "a", id), offsets)
         };
-        // Level 2 has delivered 5 messages, the first 3 of level 4 are deleted, and level 3 never had one.
+        // Level 2 has delivered 5 messages, the first 3 of level 4 are deleted, and level 3 never
+        // had one.
         let levels = TopicStatsTable {
             offset_table: [queue(1, 0, 9), queue(2, 0, 0), queue(3, 3, 5)]
                 .into_iter()

@@ -52,7 +52,8 @@ pub(crate) struct TopicDetailPage {
     pub(crate) group: Option<String>,
     /// A queue that gets far more than the others.
     pub(crate) hot: Option<String>,
-    /// Topic has a name like a retry topic or one of the brokers' own, which nobody should send to by hand.
+    /// Topic has a name like a retry topic or one of the brokers' own, which nobody should send to
+    /// by hand.
     pub(crate) sendable: bool,
 }
 
@@ -85,7 +86,8 @@ pub(crate) struct TopicQueueRow {
     pub(crate) backlog_percent: u32,
 }
 
-/// A queue is hot if it gets this many times the average of all, and at least some messages a second.
+/// A queue is hot if it gets this many times the average of all, and at least some messages a
+/// second.
 const HOT: f64 = 3.0;
 const HOT_RATE: f64 = 1.0;
 

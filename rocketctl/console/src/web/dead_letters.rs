@@ -6,6 +6,7 @@ use admin::{MessageExt, publish_queues, send_to};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{property, push_property};
 use serde::Serialize;
 
@@ -16,7 +17,7 @@ use super::request_context::{PageError, RequestContext};
 use super::topics::{PRODUCER, encoded, route, stats};
 use crate::cache::{CacheReader, LIST_TTL};
 use crate::pages::messages::{MAX_CONTENT, SearchResults};
-use crate::pages::{DLQ_PREFIX, Pagination, RETRY_PREFIX, topics};
+use crate::pages::{Pagination, topics};
 
 /// Messages that are sent again at once.
 const MAX_SENT: usize = 500;
@@ -66,14 +67,14 @@ pub(super) async fn list(visit: RequestContext) -> Response {
             .filter_map(move |name| name.strip_prefix(kind).map(str::to_owned))
     };
     let all = !visit.get("all").is_empty();
-    let groups: BTreeSet<String> = groups(DLQ_PREFIX)
-        .chain(groups(RETRY_PREFIX).filter(|_| all))
+    let groups: BTreeSet<String> = groups(DLQ_GROUP_TOPIC_PREFIX)
+        .chain(groups(RETRY_GROUP_TOPIC_PREFIX).filter(|_| all))
         .collect();
     let paged = visit.paginate(groups.into_iter());
     let rows = paged.names.iter().map(async |group| {
         let (dead, retries) = futures::join!(
-            sums(&look, &names, format!("{DLQ_PREFIX}{group}")),
-            sums(&look, &names, format!("{RETRY_PREFIX}{group}"))
+            sums(&look, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
+            sums(&look, &names, format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"))
         );
         DeadLetterGroupRow {
             group: group.clone(),
@@ -97,8 +98,8 @@ struct DeadLetterDetailPage {
 
 pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> Response {
     let (kind, prefix) = match visit.get("kind") {
-        "retries" => ("retries", RETRY_PREFIX),
-        _ => ("dead", DLQ_PREFIX),
+        "retries" => ("retries", RETRY_GROUP_TOPIC_PREFIX),
+        _ => ("dead", DLQ_GROUP_TOPIC_PREFIX),
     };
     let topic = format!("{prefix}{group}");
     let look = visit.cluster.reader();
@@ -187,7 +188,7 @@ async fn resend_one(
     let target = if for_all {
         origin.clone()
     } else {
-        format!("{RETRY_PREFIX}{group}")
+        format!("{RETRY_GROUP_TOPIC_PREFIX}{group}")
     };
     let to = route(look, &target)
         .await
@@ -218,9 +219,9 @@ async fn resend_one(
     ))
 }
 
-/// The properties that a producer or a consumer has set. Those that the broker had added for the failed message would
-/// delay the new one or count its failures. `origin`: consumers take the topic from there if the message comes from a
-/// retry topic.
+/// The properties that a producer or a consumer has set. Those that the broker had added for the
+/// failed message would delay the new one or count its failures. `origin`: consumers take the topic
+/// from there if the message comes from a retry topic.
 fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
     const RETRY_PROPERTIES: [&str; 9] = [
         property::RETRY_TOPIC,

@@ -7,6 +7,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
 use protocol::body::{ConsumerConnection, MessageQueue, TopicRouteData};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::response_code::CONSUMER_NOT_ONLINE;
 use serde::Serialize;
 
@@ -16,7 +17,7 @@ use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
 use super::request_context::{PageError, RequestContext};
 use super::topics::{encoded, route};
 use crate::cache::{CacheReader, DETAIL_TTL, LIST_TTL, MissingBrokers, now_ms};
-use crate::pages::{RETRY_PREFIX, diagnosis, groups};
+use crate::pages::{diagnosis, groups};
 
 /// Members that are asked about themselves.
 const MAX_QUERIED_CONSUMERS: usize = 32;
@@ -136,7 +137,9 @@ async fn page(look: &CacheReader, name: &str) -> Result<groups::GroupDetailPage,
         .collect();
     let newest = subscriptions
         .values()
-        .filter(|wanted| !wanted.tags_set.is_empty() && !wanted.topic.starts_with(RETRY_PREFIX))
+        .filter(|wanted| {
+            !wanted.tags_set.is_empty() && !wanted.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        })
         .take(MAX_COMPARED)
         .map(async |wanted| {
             (
@@ -330,7 +333,11 @@ pub(super) async fn preview_reset(Path(group): Path<String>, visit: RequestConte
         .iter()
         .map(|queue| queue.queue.topic.clone())
         .collect();
-    let first = || topics.iter().find(|topic| !topic.starts_with(RETRY_PREFIX));
+    let first = || {
+        topics
+            .iter()
+            .find(|topic| !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
+    };
     let topic = match visit.get("topic") {
         "" => first().cloned().unwrap_or_default(),
         chosen => chosen.to_owned(),

@@ -1,7 +1,7 @@
 //! Languages, numbers and times, as filters of the templates.
 //!
-//! Templates and page models have English text. `|t` looks it up in `chinese.txt`, which has an English line and its
-//! translation in turn.
+//! Templates and page models have English text. `|t` looks it up in `chinese.txt`, which has an
+//! English line and its translation in turn.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -184,7 +184,8 @@ impl DisplayLocale {
         }
     }
 
-    /// Reads a time: milliseconds since 1970, a date with or without time in the reader's zone, `now`, or `-30m`.
+    /// Reads a time: milliseconds since 1970, a date with or without time in the reader's zone,
+    /// `now`, or `-30m`.
     pub(super) fn parse(&self, text: &str) -> Option<i64> {
         if text == "now" {
             return Some(self.now_ms);

@@ -168,8 +168,9 @@ pub(super) async fn save_search(change: MutationRequest) -> Response {
     }
 }
 
-/// Sends the page while the search goes on: its beginning, then the messages as they are found with the number of those
-/// that were read, and its end. When the browser stops loading, the search is dropped.
+/// Sends the page while the search goes on: its beginning, then the messages as they are found with
+/// the number of those that were read, and its end. When the browser stops loading, the search is
+/// dropped.
 fn stream_results(
     visit: RequestContext,
     route: &TopicRouteData,

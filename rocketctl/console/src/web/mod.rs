@@ -1,5 +1,6 @@
-//! The web server. [`request_context`] knows what a browser wants, [`sign_in`] who uses it, [`change`] checks requests that change
-//! something, and [`locale`] has languages, numbers and times. The other modules have the pages.
+//! The web server. [`request_context`] knows what a browser wants, [`sign_in`] who uses it,
+//! [`change`] checks requests that change something, and [`locale`] has languages, numbers and
+//! times. The other modules have the pages.
 
 mod dead_letters;
 mod groups;
@@ -36,7 +37,8 @@ use self::request_context::{JsonRequested, PageError, PathPrefix, Templates};
 use self::sign_in::SessionStore;
 use crate::cache::ClusterCache;
 
-/// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its dashboard.
+/// No server of RocketMQ and none of ours uses this port. 8080 to 8082 belong to its proxy and its
+/// dashboard.
 pub const DEFAULT_PORT: u16 = 8090;
 
 /// What the console may do.
@@ -44,14 +46,16 @@ pub const DEFAULT_PORT: u16 = 8090;
 pub struct ConsoleSettings {
     /// Whether pages may change the cluster. Otherwise they only show it.
     pub allow_changes: bool,
-    /// Whether everybody has to sign in with a user of the brokers. Brokers then decide what a page shows and does.
+    /// Whether everybody has to sign in with a user of the brokers. Brokers then decide what a page
+    /// shows and does.
     pub sign_in: bool,
     /// With `sign_in`: a proxy that says who has signed in there.
     pub proxy: Option<AuthProxy>,
-    /// Names under which browsers reach a console that listens on a loopback address, besides `localhost`.
+    /// Names under which browsers reach a console that listens on a loopback address, besides
+    /// `localhost`.
     pub hosts: BTreeSet<String>,
-    /// The path below which a proxy serves the console, such as `/console`, for proxies that do not send
-    /// `X-Forwarded-Prefix`. Empty: the root. See [`is_valid_base_path`].
+    /// The path below which a proxy serves the console, such as `/console`, for proxies that do not
+    /// send `X-Forwarded-Prefix`. Empty: the root. See [`is_valid_base_path`].
     pub path: String,
 }
 
@@ -67,8 +71,8 @@ struct AppState {
     by_proxy: proxy::ProxyUserCache,
 }
 
-/// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is that of each
-/// request.
+/// Serves the console until `stop` is done. `admin` says how servers are reached; its time limit is
+/// that of each request.
 pub async fn serve(
     listener: TcpListener,
     admin: AdminClient,
@@ -193,7 +197,8 @@ async fn normalize_request(
     Ok(request)
 }
 
-/// Whether the console can be served below this path. It becomes a part of all links, so it must be a plain one.
+/// Whether the console can be served below this path. It becomes a part of all links, so it must be
+/// a plain one.
 pub fn is_valid_base_path(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/-_.~".contains(c);
     text.starts_with('/') && !text.contains("//") && text.chars().all(plain)
@@ -212,7 +217,8 @@ fn is_local(host: &str, known: &BTreeSet<String>) -> bool {
     name == "localhost" || name.ends_with(".localhost") || known.contains(name)
 }
 
-/// Headers of all responses: nothing but the console's own files is loaded, and no other site shows its pages in a frame.
+/// Headers of all responses: nothing but the console's own files is loaded, and no other site shows
+/// its pages in a frame.
 async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
     let headers = response.headers_mut();
@@ -230,7 +236,8 @@ async fn add_security_headers(mut response: Response) -> Response {
     response
 }
 
-/// In a debug build, the file on the disk if it is there, so that changes of a template or a style show at once.
+/// In a debug build, the file on the disk if it is there, so that changes of a template or a style
+/// show at once.
 fn current(_path: &str, embedded: &'static [u8]) -> std::borrow::Cow<'static, [u8]> {
     #[cfg(debug_assertions)]
     if let Ok(bytes) = std::fs::read(format!("{}/{_path}", env!("CARGO_MANIFEST_DIR"))) {

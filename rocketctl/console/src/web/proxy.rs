@@ -1,7 +1,8 @@
-//! Users who have signed in at a proxy, for example with OpenID Connect. The proxy sends their name in a header.
+//! Users who have signed in at a proxy, for example with OpenID Connect. The proxy sends their name
+//! in a header.
 //!
-//! The console then acts as the user of the brokers with the same name, so their permissions count here, too. For this it
-//! asks a broker for the user's password, which only a super user gets.
+//! The console then acts as the user of the brokers with the same name, so their permissions count
+//! here, too. For this it asks a broker for the user's password, which only a super user gets.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +19,8 @@ use super::AppState;
 use super::request_context::PageError;
 use super::sign_in::{UserContext, credentials};
 
-/// After this time the brokers are asked again, because the user may have another password, or be gone.
+/// After this time the brokers are asked again, because the user may have another password, or be
+/// gone.
 const USER_TTL: Duration = Duration::from_secs(60);
 /// When there are more users, all are forgotten.
 const MAX_USERS: usize = 1_000;

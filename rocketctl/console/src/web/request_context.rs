@@ -264,7 +264,8 @@ fn address(path: &str, query: &BTreeMap<String, String>) -> String {
     }
 }
 
-/// The page to go on with. An address of another site would be one that somebody else has put into a link.
+/// The page to go on with. An address of another site would be one that somebody else has put into
+/// a link.
 fn safe_redirect_target(to: &str) -> &str {
     let is_own = to.starts_with('/')
         && !to.starts_with("//")

@@ -1,5 +1,6 @@
-//! Who uses the console. Users are those of the brokers: each one has connections of their own, whose requests are
-//! signed with their secret, so the brokers decide what a page shows and changes.
+//! Who uses the console. Users are those of the brokers: each one has connections of their own,
+//! whose requests are signed with their secret, so the brokers decide what a page shows and
+//! changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::cache::ClusterCache;
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
 /// The ones that were not used for the longest time end if there are more.
 const MAX_SESSIONS: usize = 1_000;
-/// People who are signing in at the same time. Together with [`FAILED_LOGIN_DELAY`], this limits how fast passwords can be guessed.
+/// People who are signing in at the same time. Together with [`FAILED_LOGIN_DELAY`], this limits
+/// how fast passwords can be guessed.
 const MAX_ATTEMPTS: usize = 64;
 /// Time that somebody waits for a turn.
 const ATTEMPT_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -157,7 +157,8 @@ fn a_value_is_what_kubectl_sends() {
         let read = documents(&format!("v: {written}\n")).map(|mut d| d.remove(0)["v"].take());
         let expected: Option<Value> = serde_json::from_str(sent).ok();
         let same = match (&read, &expected) {
-            // Numbers with more than 64 bits become floating-point numbers, in whatever notation they are written.
+            // Numbers with more than 64 bits become floating-point numbers, in whatever notation
+            // they are written.
             (Ok(read), Some(expected)) => {
                 read == expected || read.is_f64() && read.as_f64() == expected.as_f64()
             }

@@ -1,7 +1,8 @@
 //! Consumer offsets: `group → topic → queue → offset`, stored in `config/consumerOffset.json`.
 //!
-//! Two more tables exist only in memory: up to which offset each group has *pulled*, and the targets of resets on the
-//! broker (222). The next pull of a queue gets the target exactly once. Until then, commits for this queue are ignored.
+//! Two more tables exist only in memory: up to which offset each group has *pulled*, and the
+//! targets of resets on the broker (222). The next pull of a queue gets the target exactly once.
+//! Until then, commits for this queue are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -12,10 +13,13 @@ use parking_lot::{Mutex, RwLock};
 use protocol::body::{ConsumerOffsetSerializeWrapper, DataVersion};
 use store::{Clock, LIGHT_QUEUE_PREFIX};
 
-use crate::config_file::{self, ConfigFileWriter};
-use crate::merge::{self, NO_OFFSET, OffsetTable};
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
+use crate::metadata::merge;
+use crate::metadata::merge::{NO_OFFSET, OffsetTable};
 
-/// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many commits.
+/// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many
+/// commits.
 const COMMITS_PER_VERSION: u64 = 500;
 
 /// Separates topic and group in the keys of the file (upstream `TOPIC_GROUP_SEPARATOR`).
@@ -28,7 +32,8 @@ static NO_OFFSETS: QueueOffsets = QueueOffsets::new();
 
 type OffsetsByTopic = HashMap<Box<str>, Arc<OffsetCell>>;
 
-/// The offsets of one group on one topic. They are found with two look-ups, and then changed under their own lock.
+/// The offsets of one group on one topic. They are found with two look-ups, and then changed under
+/// their own lock.
 #[derive(Debug, Default)]
 struct OffsetCell {
     offsets: Mutex<GroupTopicOffsets>,
@@ -39,8 +44,8 @@ struct GroupTopicOffsets {
     committed: QueueOffsets,
     pulled: QueueOffsets,
     reset: QueueOffsets,
-    /// On a slave: queues whose offset was committed here and that the master does not have yet, with the master's
-    /// offset at that time.
+    /// On a slave: queues whose offset was committed here and that the master does not have yet,
+    /// with the master's offset at that time.
     own: QueueOffsets,
 }
 
@@ -68,7 +73,8 @@ pub struct SlaveOffsetCommit {
 
 pub struct ConsumerOffsetManager {
     path: PathBuf,
-    /// Whether the file has the form of `lmqConsumerOffset.json`, with a table of its own for light queues.
+    /// Whether the file has the form of `lmqConsumerOffset.json`, with a table of its own for light
+    /// queues.
     is_split: bool,
     clock: Arc<dyn Clock>,
     groups: RwLock<HashMap<Box<str>, OffsetsByTopic>>,
@@ -86,8 +92,8 @@ pub struct ConsumerOffsetManager {
 
 #[derive(Debug, Default)]
 struct UncheckedOffsets {
-    /// By queue: the highest offset of any group when the end was requested. Later commits come from consumers that
-    /// have read here.
+    /// By queue: the highest offset of any group when the end was requested. Later commits come
+    /// from consumers that have read here.
     queues: BTreeMap<i32, i64>,
     groups: Vec<(Box<str>, Arc<OffsetCell>)>,
 }
@@ -109,8 +115,9 @@ impl ConsumerOffsetManager {
         Ok(Self::with(path, wrapper, clock))
     }
 
-    /// With light queues (`enableLmq`), all offsets are in another file (upstream `LmqConsumerOffsetManager`). Reads the
-    /// file that was written last, so that no offset goes back when the key is changed.
+    /// With light queues (`enableLmq`), all offsets are in another file (upstream
+    /// `LmqConsumerOffsetManager`). Reads the file that was written last, so that no offset goes
+    /// back when the key is changed.
     pub fn load_of_two(
         directory: &Path,
         has_light_queues: bool,
@@ -204,7 +211,8 @@ impl ConsumerOffsetManager {
         self.is_copy.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the broker is master, so that this table is the original, or whether it copies another one.
+    /// Sets whether the broker is master, so that this table is the original, or whether it copies
+    /// another one.
     pub fn set_role(&self, master: bool) {
         self.is_copy.store(!master, Ordering::Relaxed);
         if master {
@@ -214,8 +222,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Updates a slave's table from its master's (43). `seen` is the master's previous response, see [`merge::offsets`].
-    /// The offsets that groups have pulled here are kept.
+    /// Updates a slave's table from its master's (43). `seen` is the master's previous response,
+    /// see [`merge::offsets`]. The offsets that groups have pulled here are kept.
     pub fn sync_from_master(
         &self,
         seen: Option<&OffsetTable>,
@@ -269,7 +277,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Offsets that were committed here and that the master does not have yet; at most `most` of them.
+    /// Offsets that were committed here and that the master does not have yet; at most `most` of
+    /// them.
     pub fn unsynced_commits(&self, most: usize) -> Vec<SlaveOffsetCommit> {
         let mut commits = Vec::new();
         for (group, topics) in self.groups.read().iter() {
@@ -292,7 +301,8 @@ impl ConsumerOffsetManager {
         commits
     }
 
-    /// Updates the table of a returning master from the tables of its slaves (43), see [`merge::returning_master_offsets`].
+    /// Updates the table of a returning master from the tables of its slaves (43), see
+    /// [`merge::returning_master_offsets`].
     pub fn recover_from_slaves(&self, slaves: &[ConsumerOffsetSerializeWrapper]) {
         let mut version = self.data_version.lock();
         let mut table = OffsetTable::new();
@@ -318,10 +328,11 @@ impl ConsumerOffsetManager {
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Sets offsets that are beyond the end of their queue back to that end. This happens if the log was removed, cut
-    /// or replaced, or if the table came from another broker. Otherwise consumers would skip the next messages. Call
-    /// this before a master accepts its first message. `cached_end_offset` returns `None` for a queue whose files were not read
-    /// yet; then [`Self::report_queue_end`] must be called when they are.
+    /// Sets offsets that are beyond the end of their queue back to that end. This happens if the
+    /// log was removed, cut or replaced, or if the table came from another broker. Otherwise
+    /// consumers would skip the next messages. Call this before a master accepts its first message.
+    /// `cached_end_offset` returns `None` for a queue whose files were not read yet; then
+    /// [`Self::report_queue_end`] must be called when they are.
     pub fn correct(&self, known_end: impl Fn(&str, i32) -> Option<i64>) {
         let mut unchecked: HashMap<Box<str>, UncheckedOffsets> = HashMap::new();
         for (group, topics) in self.groups.read().iter() {
@@ -342,7 +353,8 @@ impl ConsumerOffsetManager {
             .iter()
             .flat_map(|(topic, of)| of.queues.keys().map(|queue| (topic.clone(), *queue)))
             .collect();
-        // This is stored first, because the files of a queue may be read meanwhile, which calls `report_queue_end`.
+        // This is stored first, because the files of a queue may be read meanwhile, which calls
+        // `report_queue_end`.
         *self.unchecked.lock() = unchecked;
         for (topic, queue_id) in queues {
             if let Some(end) = known_end(&topic, queue_id) {
@@ -457,7 +469,8 @@ impl ConsumerOffsetManager {
         (offset >= 0).then_some(offset)
     }
 
-    /// Where a group that pops is in a queue: the waiting target of a reset, which is taken, and the committed offset.
+    /// Where a group that pops is in a queue: the waiting target of a reset, which is taken, and
+    /// the committed offset.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let Some(cell) = self.cell(group, topic) else {
             return (None, None);
@@ -581,19 +594,21 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The JSON of the file and of the response to 43. Queue ids are integers without quotes, as fastjson writes them.
+    /// The JSON of the file and of the response to 43. Queue ids are integers without quotes, as
+    /// fastjson writes them.
     pub fn encode(&self) -> String {
         self.encode_after("", usize::MAX).0
     }
 
-    /// The same for the keys behind `after`, up to about this many bytes. If there are more keys, the last one is
-    /// returned, too.
+    /// The same for the keys behind `after`, up to about this many bytes. If there are more keys,
+    /// the last one is returned, too.
     pub fn encode_after(&self, after: &str, bytes: usize) -> (String, Option<String>) {
         self.encode_part(after, bytes, false)
     }
 
     fn encode_part(&self, after: &str, bytes: usize, is_split: bool) -> (String, Option<String>) {
-        // The version is read before the offsets. So the table may be newer than its version, but never older.
+        // The version is read before the offsets. So the table may be newer than its version, but
+        // never older.
         let version = *self.data_version.lock();
         let mut table: BTreeMap<String, QueueOffsets> = BTreeMap::new();
         let mut own: OffsetTable = BTreeMap::new();
@@ -700,8 +715,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Changes the version when an offset becomes lower or is deleted, because only the version can distinguish this
-    /// from the older table with the higher offset.
+    /// Changes the version when an offset becomes lower or is deleted, because only the version can
+    /// distinguish this from the older table with the higher offset.
     fn changed_backwards(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if !self.is_copy() {
@@ -710,8 +725,8 @@ impl ConsumerOffsetManager {
     }
 }
 
-/// Topic and group of a key of the file. Only light queues and their groups can have the separator in their names: clients of
-/// MQTT have names such as `GID@@@device`.
+/// Topic and group of a key of the file. Only light queues and their groups can have the separator
+/// in their names: clients of MQTT have names such as `GID@@@device`.
 pub fn split_key(key: &str) -> Option<(&str, &str)> {
     let begin_of_group = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
     match key.find(&begin_of_group) {

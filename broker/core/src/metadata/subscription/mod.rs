@@ -8,10 +8,11 @@ use parking_lot::RwLock;
 use protocol::body::{DataVersion, SubscriptionGroupConfig, SubscriptionGroupWrapper};
 use store::Clock;
 
-use crate::committer::{
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
+use crate::metadata::committer::{
     DeletedGroup, MetadataChanges, MetadataCommitError, MetadataCommitter, SubscriptionGroupRow,
 };
-use crate::config_file::{self, ConfigFileWriter};
 
 /// Groups that exist on every broker (upstream `SubscriptionGroupManager.init`).
 const SYSTEM_GROUPS: [&str; 8] = [
@@ -28,7 +29,8 @@ const SYSTEM_GROUPS: [&str; 8] = [
 /// Prefix of groups that belong to brokers (upstream's names like `MixAll.CID_SYS_RMQ_TRANS`).
 const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 
-/// Longest name of a group, as upstream's `Validators.CHARACTER_MAX_LENGTH` for groups in 5.x. Clients allow 120.
+/// Longest name of a group, as upstream's `Validators.CHARACTER_MAX_LENGTH` for groups in 5.x.
+/// Clients allow 120.
 const GROUP_MAX_LENGTH: usize = 255;
 
 pub struct SubscriptionGroupManager {
@@ -89,9 +91,10 @@ impl SubscriptionGroupManager {
         })
     }
 
-    /// The settings of a group. An unknown group is created if `auto_create` is set or if the name belongs to the
-    /// system (upstream `findSubscriptionGroupConfig`). If the group's log does not accept the change, for example on a
-    /// follower, the default settings are returned; the client also asks the leader, which creates the group.
+    /// The settings of a group. An unknown group is created if `auto_create` is set or if the name
+    /// belongs to the system (upstream `findSubscriptionGroupConfig`). If the group's log does not
+    /// accept the change, for example on a follower, the default settings are returned; the client
+    /// also asks the leader, which creates the group.
     pub fn find_or_create(
         &self,
         group: &str,
@@ -157,7 +160,8 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// Replaces the tables by the groups that `shown` returns. It is called under the lock of the tables.
+    /// Replaces the tables by the groups that `shown` returns. It is called under the lock of the
+    /// tables.
     pub fn restore(&self, shown: impl FnOnce() -> Vec<SubscriptionGroupRow>) {
         let mut inner = self.inner.write();
         let mut tables = SubscriptionGroupTables {
@@ -170,7 +174,8 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// All groups except the system groups with their default settings, which each broker creates itself.
+    /// All groups except the system groups with their default settings, which each broker creates
+    /// itself.
     pub fn rows(&self) -> Vec<SubscriptionGroupRow> {
         let inner = self.inner.read();
         inner
@@ -195,8 +200,8 @@ impl SubscriptionGroupManager {
         serde_json::to_string_pretty(&tables.wrapper()).unwrap_or_default()
     }
 
-    /// Replaces the tables by the master's (201), except system groups that exist only on this broker. Returns false if
-    /// the version is the same.
+    /// Replaces the tables by the master's (201), except system groups that exist only on this
+    /// broker. Returns false if the version is the same.
     pub fn sync_from_master(&self, wrapper: SubscriptionGroupWrapper) -> bool {
         let mut inner = self.inner.write();
         if inner.data_version == wrapper.data_version {
@@ -215,7 +220,7 @@ impl SubscriptionGroupManager {
     }
 
     /// Copies these tables back from a slave (201), by the same rule as
-    /// [`crate::topic::TopicConfigManager::recover_from_slave`].
+    /// [`crate::metadata::topic::TopicConfigManager::recover_from_slave`].
     pub fn recover_from_slave(&self, wrapper: SubscriptionGroupWrapper, whole: bool) {
         let mut inner = self.inner.write();
         if !whole && inner.data_version.counter >= wrapper.data_version.counter {
@@ -230,8 +235,8 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: every member of a dledger
-    /// group also deletes the consumer offsets.
+    /// Deletes a group's settings. Returns false if the group does not exist. `offsets`: every
+    /// member of a dledger group also deletes the consumer offsets.
     pub fn delete(&self, group: &str, offsets: bool) -> Result<bool, MetadataCommitError> {
         let mut inner = self.inner.write();
         self.agreement.propose(MetadataChanges {
@@ -255,8 +260,8 @@ impl SubscriptionGroupManager {
         names
     }
 
-    /// Whether a 5.x tool (353) has forbidden an operation of the group on the topic. Reading is bit 2, as in
-    /// permissions.
+    /// Whether a 5.x tool (353) has forbidden an operation of the group on the topic. Reading is
+    /// bit 2, as in permissions.
     pub fn is_forbidden(&self, group: &str, topic: &str, bit: u32) -> bool {
         let inner = self.inner.read();
         let bits = inner
@@ -266,8 +271,8 @@ impl SubscriptionGroupManager {
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
     }
 
-    /// Forbids or permits an operation of the group on the topic (353). Other topics of the group keep theirs, unlike in upstream's
-    /// `SubscriptionGroupManager.clearForbidden`.
+    /// Forbids or permits an operation of the group on the topic (353). Other topics of the group
+    /// keep theirs, unlike in upstream's `SubscriptionGroupManager.clearForbidden`.
     pub fn forbid(
         &self,
         config: &SubscriptionGroupConfig,
@@ -328,8 +333,8 @@ impl SubscriptionGroupManager {
         if self.agreement.is_shared() {
             return;
         }
-        // Encoding a large table takes long, and many groups may be created at once. So it is done later and without
-        // the lock.
+        // Encoding a large table takes long, and many groups may be created at once. So it is done
+        // later and without the lock.
         let inner = Arc::clone(&self.inner);
         self.saver.save_later(self.path.clone(), move || {
             let tables = inner.read().clone();
@@ -437,7 +442,7 @@ pub fn validate_group(group: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalFileCommitter;
 
     fn manager(directory: &std::path::Path) -> SubscriptionGroupManager {
         let saver = Arc::new(ConfigFileWriter::start().unwrap());

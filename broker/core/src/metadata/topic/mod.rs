@@ -1,7 +1,8 @@
-//! The topics of this broker: `config/topics.json`, system topics, and topics that are created by a send.
+//! The topics of this broker: `config/topics.json`, system topics, and topics that are created by a
+//! send.
 //!
-//! Readers take a snapshot without a lock, and writers replace the snapshot. It has both the table and its version, so
-//! a registration always sends a matching pair.
+//! Readers take a snapshot without a lock, and writers replace the snapshot. It has both the table
+//! and its version, so a registration always sends a matching pair.
 
 mod table;
 
@@ -12,31 +13,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use config::broker::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
 use parking_lot::{Mutex, RwLock};
 use protocol::body::{DataVersion, TopicConfig, TopicConfigSerializeWrapper};
+use protocol::constants::{
+    AUTO_CREATE_TOPIC_KEY_TOPIC, DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX,
+};
 use store::{Clock, ConsumeQueue, MessageStore};
 
 pub use self::table::TopicTable;
 use self::table::{TopicSet, TopicsFile};
-use crate::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter};
-use crate::config::{BrokerConfig, MAX_QUEUES_PER_TOPIC};
-use crate::config_file::{self, ConfigFileWriter};
-use crate::registrar::Registrar;
-use crate::stats::{BrokerStatsManager, GroupStats, TopicStats};
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
+use crate::metadata::committer::{MetadataChanges, MetadataCommitError, MetadataCommitter};
+use crate::node::registrar::Registrar;
+use crate::node::stats::{BrokerStatsManager, GroupStats, TopicStats};
 
 /// Longest name of a user's topic (upstream `TopicValidator.TOPIC_MAX_LENGTH`).
 pub const MAX_TOPIC_BYTES: usize = 127;
 /// Longest name of a retry or dead-letter topic. This is the limit of upstream's record format.
 pub const MAX_RETRY_TOPIC_BYTES: usize = 255;
 
-/// The template for topics that are created by a send.
-pub const AUTO_CREATE_TOPIC_KEY_TOPIC: &str = "TBW102";
 /// The topic with waiting delayed messages; it has one queue for each delay level.
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
-/// Prefix of a group's retry topic.
-pub const RETRY_GROUP_TOPIC_PREFIX: &str = "%RETRY%";
-/// Prefix of a group's dead-letter topic.
-pub const DLQ_GROUP_TOPIC_PREFIX: &str = "%DLQ%";
 const BENCHMARK_TOPIC: &str = "BenchmarkTest";
 const BENCHMARK_QUEUES: i32 = 1024;
 const CLUSTER_TOPIC_QUEUES: i32 = 16;
@@ -48,7 +47,7 @@ pub const TRANS_HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
 /// Half messages that were given up: their producers were asked too often, or they are too old.
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
-/// The leases of popped messages, see [`crate::leases`].
+/// The leases of popped messages, see [`crate::pop`].
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
 /// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
 pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
@@ -113,8 +112,8 @@ pub struct Topic {
     pub may_be_sent_to: bool,
     /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
-    /// Whether the name servers know the topic. Until then, answers to its sends are delayed for a moment, so that a
-    /// client that then asks for the route finds it.
+    /// Whether the name servers know the topic. Until then, answers to its sends are delayed for a
+    /// moment, so that a client that then asks for the route finds it.
     announced: AtomicBool,
     /// Created when it is needed, because most of 100,000 topics may never be used.
     touched: OnceLock<Box<TopicRuntimeState>>,
@@ -176,8 +175,8 @@ impl Topic {
         &self.config.topic_name
     }
 
-    /// The queue for a message that was sent a while ago: the topic may have fewer queues now, and nobody would read the
-    /// others.
+    /// The queue for a message that was sent a while ago: the topic may have fewer queues now, and
+    /// nobody would read the others.
     pub fn queue_now(&self, queue_id: i32) -> i32 {
         let queues = self
             .config
@@ -186,7 +185,8 @@ impl Topic {
         queue_id.checked_rem(queues).unwrap_or(0)
     }
 
-    /// A queue of this topic; `None` if the id is out of range. The first call for a queue may read its files.
+    /// A queue of this topic; `None` if the id is out of range. The first call for a queue may read
+    /// its files.
     pub fn queue(
         &self,
         store: &MessageStore,
@@ -221,8 +221,8 @@ impl Topic {
     }
 }
 
-/// The name in the statistics. All light queues are counted together, because there may be very many (upstream
-/// `LmqBrokerStatsManager`).
+/// The name in the statistics. All light queues are counted together, because there may be very
+/// many (upstream `LmqBrokerStatsManager`).
 fn stats_name(name: &str) -> &str {
     if store::is_light_queue(name) {
         store::LIGHT_QUEUE_PREFIX
@@ -298,14 +298,16 @@ impl TopicConfigManager {
         let wanted = system_topics(config);
         for topic in &wanted {
             let present = topics.get(topic.topic_name.as_str());
-            // System topics are reset at each start, whatever the file contains (upstream `TopicConfigManager.init`).
+            // System topics are reset at each start, whatever the file contains (upstream
+            // `TopicConfigManager.init`).
             if present.is_none_or(|p| {
                 p.config.perm != topic.perm || p.config.read_queue_nums != topic.read_queue_nums
             }) {
                 topics.put(Arc::new(Topic::new(topic.clone(), None)));
             }
         }
-        // The first registration contains all these topics, and clients cannot find the broker before it.
+        // The first registration contains all these topics, and clients cannot find the broker
+        // before it.
         topics.iter().for_each(|t| t.set_registered());
         let mut version = stored.data_version;
         version.next_version(clock.now_ms());
@@ -383,7 +385,8 @@ impl TopicConfigManager {
         Ok(())
     }
 
-    /// Creates the topic of a send from the template that the producer names. Returns `None` if that is not allowed.
+    /// Creates the topic of a send from the template that the producer names. Returns `None` if
+    /// that is not allowed.
     pub fn create_in_send(
         &self,
         request: AutoCreateTopicParams<'_>,
@@ -452,9 +455,10 @@ impl TopicConfigManager {
         self.insert(&before, config)
     }
 
-    /// Replaces the table by the master's (21), except system topics that exist only on this broker. Returns false if
-    /// the version is the same. The queues of a topic that the master has deleted are kept until its messages are
-    /// deleted from the log, because the next message shows whether the topic was created again.
+    /// Replaces the table by the master's (21), except system topics that exist only on this
+    /// broker. Returns false if the version is the same. The queues of a topic that the master has
+    /// deleted are kept until its messages are deleted from the log, because the next message shows
+    /// whether the topic was created again.
     pub fn sync_from_master(
         &self,
         version: DataVersion,
@@ -482,8 +486,9 @@ impl TopicConfigManager {
         true
     }
 
-    /// Copies this broker's table back from a slave (21). `whole`: the broker has lost its own table, so the slave's is
-    /// used. Otherwise the table with more changes is used. A topic that exists only on this broker is kept.
+    /// Copies this broker's table back from a slave (21). `whole`: the broker has lost its own
+    /// table, so the slave's is used. Otherwise the table with more changes is used. A topic that
+    /// exists only on this broker is kept.
     pub fn recover_from_slave(
         &self,
         version: DataVersion,
@@ -505,7 +510,8 @@ impl TopicConfigManager {
             let topic = Topic::new(config, before.get(&name).map(|t| &**t));
             topics.put(Arc::new(topic));
         }
-        // The version must differ from the slave's, so that the slave gets the topics that only this broker has.
+        // The version must differ from the slave's, so that the slave gets the topics that only
+        // this broker has.
         let mut version = version;
         version.counter = version.counter.max(before.version.counter);
         version.next_version(self.clock.now_ms());
@@ -532,8 +538,8 @@ impl TopicConfigManager {
         self.publish(&before, topics);
     }
 
-    /// Replaces the table by the topics that `shown` returns. It is called under the lock for writers. System topics
-    /// that are not among them are kept.
+    /// Replaces the table by the topics that `shown` returns. It is called under the lock for
+    /// writers. System topics that are not among them are kept.
     pub fn restore(&self, shown: impl FnOnce() -> Vec<TopicConfig>) {
         let _writing = self.writing.lock();
         let before = self.table.load_full();
@@ -581,7 +587,8 @@ impl TopicConfigManager {
         serde_json::to_string_pretty(&wrapper).unwrap_or_default()
     }
 
-    /// Removes a topic from the table. Returns false if it does not exist. The caller deletes its queues.
+    /// Removes a topic from the table. Returns false if it does not exist. The caller deletes its
+    /// queues.
     pub fn delete(&self, topic: &str) -> Result<bool, MetadataCommitError> {
         let _writing = self.writing.lock();
         // In a dledger group, every member deletes the topic's data when this change is committed.
@@ -600,7 +607,8 @@ impl TopicConfigManager {
         Ok(true)
     }
 
-    /// Sets the order flag of exactly those topics that the KV configuration of the name servers contains.
+    /// Sets the order flag of exactly those topics that the KV configuration of the name servers
+    /// contains.
     pub fn update_order_topics(&self, ordered: &BTreeMap<String, String>) {
         let _writing = self.writing.lock();
         let before = self.table.load_full();
@@ -631,8 +639,8 @@ impl TopicConfigManager {
         }
     }
 
-    /// Updates the template for automatically created topics (TBW102) from `autoCreateTopicEnable` and
-    /// `defaultTopicQueueNums`.
+    /// Updates the template for automatically created topics (TBW102) from `autoCreateTopicEnable`
+    /// and `defaultTopicQueueNums`.
     pub fn update_auto_create_template(&self, config: &BrokerConfig) {
         let wanted = template(config);
         let _writing = self.writing.lock();
@@ -700,7 +708,8 @@ impl TopicConfigManager {
         if self.agreement.is_shared() {
             return;
         }
-        // Encoding a large table takes long, and there may be many changes at once, so it is done later.
+        // Encoding a large table takes long, and there may be many changes at once, so it is done
+        // later.
         self.saver.save_later(self.path.clone(), move || {
             serde_json::to_string_pretty(&table.wrapper(table.sorted())).unwrap_or_default()
         });
@@ -750,7 +759,7 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
             perm::INHERIT
         }
     };
-    let levels = crate::config::parse_delay_levels(&config.message_delay_level)
+    let levels = config::broker::parse_delay_levels(&config.message_delay_level)
         .map_or(0, |l| i32::try_from(l.len()).unwrap_or(0));
     let mut topics = vec![
         topic(SELF_TEST_TOPIC, 1, read_write),
@@ -778,8 +787,8 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     if config.trace_topic_enable {
         topics.push(topic(&config.msg_trace_topic_name, 1, read_write));
     }
-    // The broker and the cluster may have the same name. Then the first of the two topics is kept, which has more
-    // queues.
+    // The broker and the cluster may have the same name. Then the first of the two topics is kept,
+    // which has more queues.
     let mut seen = std::collections::HashSet::new();
     topics.retain(|t| seen.insert(t.topic_name.clone()));
     topics
@@ -837,8 +846,8 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), String> {
     check_attributes(config)
 }
 
-/// Refuses a topic whose attributes need a kind of storage that this broker does not have. Otherwise its messages would
-/// be lost or misread later.
+/// Refuses a topic whose attributes need a kind of storage that this broker does not have.
+/// Otherwise its messages would be lost or misread later.
 pub fn check_attributes(config: &TopicConfig) -> Result<(), String> {
     let reason = |key: &str, value: &str| match (key, value.to_ascii_uppercase().as_str()) {
         ("queue.type", "BATCHCQ") => Some("keep batch consume queues"),
@@ -861,13 +870,13 @@ mod tests {
     use store::SystemClock;
 
     use super::*;
-    use crate::committer::LocalFileCommitter;
+    use crate::metadata::committer::LocalFileCommitter;
 
     struct TopicManagerFixture {
         directory: tempfile::TempDir,
         saver: Arc<ConfigFileWriter>,
         // Keeps the registrar's channel open.
-        _pending: crate::registrar::RegistrarReceiver,
+        _pending: crate::node::registrar::RegistrarReceiver,
         registrar: Registrar,
         config: BrokerConfig,
     }

@@ -13,7 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Topic;
 
-/// A topic in a set that is searched by name. The name is stored only once, because there may be 100,000 topics.
+/// A topic in a set that is searched by name. The name is stored only once, because there may be
+/// 100,000 topics.
 #[derive(Clone)]
 struct TopicByName(Arc<Topic>);
 
@@ -37,7 +38,8 @@ impl PartialEq for TopicByName {
 
 impl Eq for TopicByName {}
 
-/// Topics by name. Every send and every pull looks for one, and the standard hash function would take most of the time.
+/// Topics by name. Every send and every pull looks for one, and the standard hash function would
+/// take most of the time.
 #[derive(Clone, Default)]
 pub(super) struct TopicSet(HashSet<TopicByName, RandomState>);
 
@@ -77,7 +79,8 @@ impl TopicSet {
 pub struct TopicTable {
     pub(super) topics: TopicSet,
     pub(super) version: DataVersion,
-    /// Created when the table is first read in pages, because each page begins where the last one ended.
+    /// Created when the table is first read in pages, because each page begins where the last one
+    /// ended.
     sorted: OnceLock<Box<[Arc<Topic>]>>,
 }
 
@@ -124,8 +127,8 @@ impl TopicTable {
         &self.version
     }
 
-    /// Topics of this table in the format of the file and of request 21: a `TopicConfigSerializeWrapper` without
-    /// copies.
+    /// Topics of this table in the format of the file and of request 21: a
+    /// `TopicConfigSerializeWrapper` without copies.
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
         TopicTableWrapper {
             data_version: &self.version,
@@ -134,8 +137,8 @@ impl TopicTable {
     }
 }
 
-/// `topics.json` as it is read at the start. It uses a list, whose memory is freed in one piece; the memory of a map
-/// would leave many small gaps between the topics.
+/// `topics.json` as it is read at the start. It uses a list, whose memory is freed in one piece;
+/// the memory of a map would leave many small gaps between the topics.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct TopicsFile {

@@ -343,7 +343,8 @@ fn lists_of_order_topics_follow_the_groups() {
     assert!(permission(&next, "demo-broker-2-0"), "closed too early");
 }
 
-/// A ready pod that does not answer the operator may still serve clients, so its group is not given up.
+/// A ready pod that does not answer the operator may still serve clients, so its group is not given
+/// up.
 #[test]
 fn a_group_without_its_master_goes_only_when_the_user_gives_it_up() {
     let two = |scale_in: Value| groups(2, json!({"scaleIn": scale_in}));

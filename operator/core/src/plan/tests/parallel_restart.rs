@@ -1,8 +1,7 @@
 //! Large clusters restart brokers of several groups together.
 
-use crate::plan::scaling::{BrokerInventory, TopicSummary};
-
 use super::*;
+use crate::plan::scaling::{BrokerInventory, TopicSummary};
 
 /// A cluster whose pods are all outdated. `topics` says which groups have which topic.
 fn outdated_fleet(

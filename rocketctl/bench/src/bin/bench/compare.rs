@@ -1,5 +1,6 @@
-//! The command `bench compare`: runs Apache RocketMQ (upstream) and our broker in turns (A B A B …) with the same
-//! load, and prints the medians of the paired ratios. Some rows measure only our broker and have absolute bars.
+//! The command `bench compare`: runs Apache RocketMQ (upstream) and our broker in turns (A B A B …)
+//! with the same load, and prints the medians of the paired ratios. Some rows measure only our
+//! broker and have absolute bars.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -8,14 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use bench::load::{self, LoadReport, Workload};
 use clap::{Args, ValueEnum};
 
-use bench::load::{self, LoadReport, Workload};
-
 use super::cost::{self, CheckArgs};
-use super::failover;
-use super::scenarios;
 use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
+use super::{failover, scenarios};
 
 #[derive(Args, Debug)]
 pub(crate) struct CompareArgs {
@@ -33,15 +32,15 @@ pub(crate) struct CompareArgs {
     /// Seconds of each run.
     #[arg(long, default_value_t = 5.0)]
     pub(super) duration: f64,
-    /// Most seconds of load on upstream before a measurement. Its speed grows until the JIT has compiled the
-    /// important code.
+    /// Most seconds of load on upstream before a measurement. Its speed grows until the JIT has
+    /// compiled the important code.
     #[arg(long, default_value_t = 180.0)]
     pub(super) warmup: f64,
     /// Loads of the row `send`: connections × requests in flight, separated by commas.
     #[arg(long, default_value = "16x1,64x1,16x32", value_delimiter = ',')]
     pub(super) loads: Vec<String>,
-    /// Number of messages of the row `backlog`, 100 B each; each needs 300 bytes on disk. Also the number of messages of 1 KiB
-    /// that are popped in the rows `grpc` and `pop`.
+    /// Number of messages of the row `backlog`, 100 B each; each needs 300 bytes on disk. Also the
+    /// number of messages of 1 KiB that are popped in the rows `grpc` and `pop`.
     #[arg(long, default_value_t = 1_000_000)]
     pub(super) backlog: u64,
     /// In the row `first-second`, the first second is compared with this many seconds after it.
@@ -56,7 +55,8 @@ pub(crate) struct CompareArgs {
     /// Write the results into this Markdown file, between the marks of each row.
     #[arg(long)]
     write: Option<PathBuf>,
-    /// Directory for the servers' stores (15 GB at most by default). Default: a temporary directory.
+    /// Directory for the servers' stores (15 GB at most by default). Default: a temporary
+    /// directory.
     #[arg(long)]
     work_dir: Option<PathBuf>,
 }
@@ -84,18 +84,21 @@ pub(super) enum Scenario {
     Signed,
     /// Sends over TLS 1.3; upstream encrypts with OpenSSL.
     Tls,
-    /// Start, reload and memory with 10,000 users that have 100,000 permissions, for both kinds of access control.
+    /// Start, reload and memory with 10,000 users that have 100,000 permissions, for both kinds of
+    /// access control.
     Access,
-    /// Pages of the console in front of 50 brokers with 5,000 topics, its memory, and what it costs the brokers.
+    /// Pages of the console in front of 50 brokers with 5,000 topics, its memory, and what it costs
+    /// the brokers.
     Console,
-    /// From the start of the process to the registration, with an empty store; `rocketctl up` until ready.
+    /// From the start of the process to the registration, with an empty store; `rocketctl up` until
+    /// ready.
     Start,
     /// From kill -9 to the next registration, with a million messages and with ten thousand queues.
     Restart,
     /// CPU per message if messages go to 4 or to 10,000 queues in turns.
     Queues,
-    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.3.3 in one process: sends, and receives of 32
-    /// with their acknowledgements.
+    /// Clients that speak gRPC, compared with Apache's proxy and broker 5.3.3 in one process:
+    /// sends, and receives of 32 with their acknowledgements.
     Grpc,
     /// The same for messages that are popped through remoting.
     Pop,
@@ -115,8 +118,8 @@ pub(super) enum Scenario {
     SyncMaster,
     /// A dledger group of three.
     Dledger,
-    /// How long a dledger group accepts no sends after its leader is killed, and during a leadership transfer
-    /// (`--kills` of each).
+    /// How long a dledger group accepts no sends after its leader is killed, and during a
+    /// leadership transfer (`--kills` of each).
     Failover,
     All,
 }
@@ -160,7 +163,8 @@ const WARM_RUNS: usize = 4;
 /// Upstream counts as warm when it got faster by less than this share.
 const WARMUP_TOLERANCE: f64 = 0.02;
 
-/// The part of the disk that must be free to compare brokers: that of upstream deletes files above 75 %.
+/// The part of the disk that must be free to compare brokers: that of upstream deletes files above
+/// 75 %.
 const MIN_FREE_DISK: f64 = 0.25;
 /// The same to count what our broker does, which refuses sends above 90 %.
 const MIN_FREE_DISK_FOR_CHECK: f64 = 0.12;
@@ -480,8 +484,8 @@ impl BenchContext<'_> {
         Ok(())
     }
 
-    /// Runs the same load on both sides in turns. `load` returns the load for a side. A side is paused while the other
-    /// is measured.
+    /// Runs the same load on both sides in turns. `load` returns the load for a side. A side is
+    /// paused while the other is measured.
     pub(super) fn pairs(
         &self,
         label: &str,
@@ -542,12 +546,13 @@ impl BenchContext<'_> {
         Ok(measures.iter().map(|m| m.line(label, &pairs)).collect())
     }
 
-    /// Puts load on upstream until it gets no faster, and returns a text with the time that this took.
+    /// Puts load on upstream until it gets no faster, and returns a text with the time that this
+    /// took.
     fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<String> {
         let mut costs = Vec::new();
         loop {
-            // The CPU time per message is a better measure than the throughput, because other programs use the machine,
-            // too.
+            // The CPU time per message is a better measure than the throughput, because other
+            // programs use the machine, too.
             let report = run()?;
             costs.push(report.broker_cpu_us_per_message.context("no CPU time")?);
             let seconds = costs.len() as f64 * WARMING_RUN;

@@ -1,12 +1,12 @@
-//! Measures the console in front of a large cluster: how long its pages take, its memory, and what it costs the brokers.
+//! Measures the console in front of a large cluster: how long its pages take, its memory, and what
+//! it costs the brokers.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde_json::{Value, json};
-
 use bench::process;
+use serde_json::{Value, json};
 
 use super::compare::{BenchContext, ResultRow, median};
 use super::scenarios::{ASYNC, MIB};

@@ -1,5 +1,5 @@
-//! Counts instructions and system calls of messages. Unlike times, these counts are nearly the same on a busy machine,
-//! so they can be checked in CI.
+//! Counts instructions and system calls of messages. Unlike times, these counts are nearly the same
+//! on a busy machine, so they can be checked in CI.
 
 use std::fs;
 use std::net::TcpStream;
@@ -8,9 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Args, ValueEnum};
-
 use bench::load::{self, Workload, WorkloadKind};
+use clap::{Args, ValueEnum};
 
 use super::compare::{BenchContext, ResultRow};
 use super::scenarios::{self, installed};
@@ -101,7 +100,8 @@ impl CostMetric {
 
 /// Puts load on the broker; returns how many messages that were.
 type WorkloadFn = fn(&BenchCluster) -> Result<u64>;
-/// Creates topics, files and buffers, which must not be counted; returns connections that stay open.
+/// Creates topics, files and buffers, which must not be counted; returns connections that stay
+/// open.
 type SetupFn = fn(&BenchCluster) -> Result<Option<TcpStream>>;
 
 const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
@@ -112,7 +112,8 @@ const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenableProperty
 /// Pulls that wait while sends are counted, and how long they would wait.
 const WAITING: u32 = 10_000;
 const WAIT: Duration = Duration::from_secs(3_600);
-/// Other work of the broker, and the number of responses in one write, can only increase a count. So a count that is too high is measured again.
+/// Other work of the broker, and the number of responses in one write, can only increase a count.
+/// So a count that is too high is measured again.
 const TRIES: usize = 3;
 /// Messages to pull: with [`CONF`] all of them are still in the memory of the broker.
 const TO_PULL: u64 = 8_000;
@@ -145,7 +146,8 @@ fn tools() -> Result<()> {
     Ok(())
 }
 
-/// Repeats a load until so many messages went through: a busy machine may hardly begin within the first.
+/// Repeats a load until so many messages went through: a busy machine may hardly begin within the
+/// first.
 fn at_least(messages: u64, load: impl Fn() -> Result<u64>) -> Result<u64> {
     let began = Instant::now();
     let mut all = 0;
@@ -270,7 +272,8 @@ fn instructions(
     Ok(totals / messages as f64)
 }
 
-/// All system calls, and the futex calls, per send. Those of a broker that only starts and stops are subtracted.
+/// All system calls, and the futex calls, per send. Those of a broker that only starts and stops
+/// are subtracted.
 fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
     let (all_idle, futex_idle, _) = calls(bench, connections, |_| Ok(0))?;
     let (all, futex, messages) = calls(bench, connections, |servers| {
@@ -281,7 +284,8 @@ fn traced(bench: &BenchContext<'_>, connections: usize) -> Result<(f64, f64)> {
     Ok((per_send(all - all_idle), per_send(futex - futex_idle)))
 }
 
-/// All system calls and the futex calls of a broker from its start to its end, and the messages of `load`.
+/// All system calls and the futex calls of a broker from its start to its end, and the messages of
+/// `load`.
 fn calls(
     bench: &BenchContext<'_>,
     connections: usize,

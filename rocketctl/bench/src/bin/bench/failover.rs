@@ -1,5 +1,5 @@
-//! The row `failover`: how long a dledger group accepts no sends when its leader is killed, and when it transfers its
-//! leadership.
+//! The row `failover`: how long a dledger group accepts no sends when its leader is killed, and
+//! when it transfers its leadership.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

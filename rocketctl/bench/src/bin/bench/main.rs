@@ -1,8 +1,8 @@
-//! A tool for work on this repository. It compares our broker with Apache RocketMQ under the same load, and counts what
-//! a message costs.
+//! A tool for work on this repository. It compares our broker with Apache RocketMQ under the same
+//! load, and counts what a message costs.
 //!
-//! The speed of machines changes, so times are never part of a test. Only the median of ratios of runs that directly
-//! follow each other is worth quoting.
+//! The speed of machines changes, so times are never part of a test. Only the median of ratios of
+//! runs that directly follow each other is worth quoting.
 
 #[cfg(target_os = "linux")]
 mod compare;
@@ -40,15 +40,16 @@ fn main() {
     std::process::exit(1);
 }
 
-/// Measures the release build of our servers in the directory of this program, or in ROCKETCLUSTER_BIN.
+/// Measures the release build of our servers in the directory of this program, or in
+/// ROCKETCLUSTER_BIN.
 #[cfg(target_os = "linux")]
 #[derive(clap::Parser, Debug)]
 #[command(name = "bench", max_term_width = 120)]
 enum Cli {
-    /// Compare our broker with Apache 4.9.7 under the same load, and print the medians of the paired ratios. Needs JDK
-    /// 17 and Maven.
+    /// Compare our broker with Apache 4.9.7 under the same load, and print the medians of the
+    /// paired ratios. Needs JDK 17 and Maven.
     Compare(compare::CompareArgs),
-    /// Count the instructions, system calls and thread switches of a message, and fail if they are above their bars.
-    /// Needs valgrind and strace.
+    /// Count the instructions, system calls and thread switches of a message, and fail if they are
+    /// above their bars. Needs valgrind and strace.
     Check(cost::CheckArgs),
 }

@@ -10,12 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use admin::AdminClient;
 use anyhow::{Context, Result, ensure};
+use bench::load::{self, LoadReport, NUMBER, Workload, WorkloadKind};
+use bench::process;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig, UserInfo};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::{Value, json};
-
-use bench::load::{self, LoadReport, NUMBER, Workload, WorkloadKind};
-use bench::process;
 
 use super::compare::{BenchContext, ComparedMetric, ResultRow, median, shape};
 use super::servers::{self, BenchCluster, BrokerImplementation, DeploymentMode};
@@ -56,7 +55,8 @@ pub(super) fn send(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     Ok(lines)
 }
 
-/// The row `transactions`: sends half messages and commits each of them, and waits for both responses.
+/// The row `transactions`: sends half messages and commits each of them, and waits for both
+/// responses.
 pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
@@ -101,7 +101,8 @@ pub(super) fn sync_flush(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
 }
 
 pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
-    /// These messages fit into our tail ring and into upstream's page cache: more than 20 MiB of the log.
+    /// These messages fit into our tail ring and into upstream's page cache: more than 20 MiB of
+    /// the log.
     const MESSAGES: u64 = 16_000;
     let original = bench.start(BrokerImplementation::Original, DeploymentMode::Alone, ASYNC)?;
     let ours = bench.start(BrokerImplementation::Ours, DeploymentMode::Alone, ASYNC)?;
@@ -119,7 +120,8 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     )
 }
 
-/// An expression with three terms. The broker has to evaluate all of them for each message of [`filtered`].
+/// An expression with three terms. The broker has to evaluate all of them for each message of
+/// [`filtered`].
 pub(super) const THREE_TERMS: &str = "color = 'red' AND size > 3 AND number = 7";
 
 /// One in a thousand of these messages matches [`THREE_TERMS`].
@@ -247,7 +249,8 @@ fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Durati
 
 /// The topic of the rows for clients of 5.x.
 const POPPED: &str = "Popped";
-/// By default upstream refuses requests that waited 200 ms for a thread, which happens on a busy machine.
+/// By default upstream refuses requests that waited 200 ms for a thread, which happens on a busy
+/// machine.
 const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
 
 /// The row `grpc`.
@@ -314,7 +317,8 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     )
 }
 
-/// Compares consumers that pop. Each run has a group of its own, which reads the same messages from the beginning.
+/// Compares consumers that pop. Each run has a group of its own, which reads the same messages from
+/// the beginning.
 fn popping(
     bench: &BenchContext<'_>,
     label: &str,
@@ -587,7 +591,8 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
     Ok(lines)
 }
 
-/// Seconds from a change of the accounts until the broker serves a new one, and the CPU time that it needs meanwhile.
+/// Seconds from a change of the accounts until the broker serves a new one, and the CPU time that
+/// it needs meanwhile.
 fn measure_acl_reload(
     servers: &BenchCluster,
     user: &str,
@@ -742,7 +747,8 @@ pub(super) fn backlog(bench: &BenchContext<'_>) -> Result<Vec<ResultRow>> {
         let alone = hot()?;
         rustix::fs::sync();
         drop_page_cache(&ours.store().join("commitlog"))?;
-        // The consumer reads the whole backlog again and again, with one connection and one call at a time.
+        // The consumer reads the whole backlog again and again, with one connection and one call at
+        // a time.
         let reader = Workload {
             kind: WorkloadKind::Pull { count: 32 },
             topic: "Backlog".into(),
@@ -1026,7 +1032,8 @@ fn with_admin_as<T>(
     })
 }
 
-/// Asks the kernel to drop the files of a directory from the page cache, so that they are read from disk again.
+/// Asks the kernel to drop the files of a directory from the page cache, so that they are read from
+/// disk again.
 fn drop_page_cache(directory: &Path) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let file = File::open(entry?.path())?;

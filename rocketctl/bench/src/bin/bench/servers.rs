@@ -1,5 +1,5 @@
-//! Starts the servers of a comparison: upstream from Maven Central, or ours. There can be a single broker, a master
-//! with a slave, or a dledger group.
+//! Starts the servers of a comparison: upstream from Maven Central, or ours. There can be a single
+//! broker, a master with a slave, or a dledger group.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,14 +10,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
-
 use bench::load;
+use rustix::process::{Pid, Signal, kill_process};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The poms with upstream's servers. They are part of the program, so that the command also works outside a checkout.
+/// The poms with upstream's servers. They are part of the program, so that the command also works
+/// outside a checkout.
 const POM: &str = include_str!("../../../java/pom.xml");
 const PROXY_POM: &str = include_str!("../../../java/proxy.xml");
 /// Number of brokers in a dledger group.
@@ -36,7 +36,8 @@ const TLS_FILE: &str = "tls.properties";
 const HTTP_PORT: u16 = 2;
 /// Distance from the name server's port to that of the console.
 const CONSOLE_PORT: u16 = 4;
-/// Distance from a broker's port to its port for gRPC, and to another one that only upstream's proxy needs.
+/// Distance from a broker's port to its port for gRPC, and to another one that only upstream's
+/// proxy needs.
 const GRPC_PORT: u16 = 40;
 const PROXY_PORT: u16 = 41;
 
@@ -62,9 +63,11 @@ impl BrokerImplementation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeploymentMode {
     Alone,
-    /// One broker with a port for gRPC. Upstream is version 5.3.3, whose proxy runs in the same process.
+    /// One broker with a port for gRPC. Upstream is version 5.3.3, whose proxy runs in the same
+    /// process.
     Grpc,
-    /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's own TLS.
+    /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's
+    /// own TLS.
     Tls,
     /// So many masters with names of their own (ours only).
     Masters(usize),
@@ -96,7 +99,8 @@ pub(super) struct BenchCluster {
     /// The broker that accepts sends.
     pub(super) broker: SocketAddr,
     at: usize,
-    /// Start time of the last broker: from its process to its registration (ours) or to its open port (upstream).
+    /// Start time of the last broker: from its process to its registration (ours) or to its open
+    /// port (upstream).
     pub(super) started_in: Duration,
 }
 
@@ -150,7 +154,8 @@ impl BenchCluster {
         self.dir.join(format!("b{}", self.at)).join("store")
     }
 
-    /// Pauses or continues all processes, so that the side that is not measured uses no CPU but stays warm.
+    /// Pauses or continues all processes, so that the side that is not measured uses no CPU but
+    /// stays warm.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
         for child in self.brokers.iter().chain([&self.name_server]) {
@@ -326,7 +331,8 @@ fn broker_conf(
     conf + extra
 }
 
-/// The command for one of our programs, from ROCKETCLUSTER_BIN or from the directory of this program.
+/// The command for one of our programs, from ROCKETCLUSTER_BIN or from the directory of this
+/// program.
 fn rocketcluster_command(name: &str) -> Result<Command> {
     let directory = match std::env::var_os("ROCKETCLUSTER_BIN") {
         Some(directory) => PathBuf::from(directory),
@@ -341,7 +347,8 @@ fn rocketcluster_command(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Whether the broker has registered, and not only opened its port: upstream's launcher prints this line, too.
+/// Whether the broker has registered, and not only opened its port: upstream's launcher prints this
+/// line, too.
 fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
     fs::read_to_string(log)
         .unwrap_or_default()
@@ -349,8 +356,9 @@ fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
         && ready(side.ports().0 + PORT_STEP * n as u16 + HTTP_PORT)
 }
 
-/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a directory of its own
-/// in `dir`, which is deleted at the end. `wrap` is put before our broker's command line.
+/// Starts a name server and the brokers of one side, and returns when they accept sends. Each has a
+/// directory of its own in `dir`, which is deleted at the end. `wrap` is put before our broker's
+/// command line.
 pub(super) fn start(
     side: BrokerImplementation,
     mode: DeploymentMode,
@@ -489,7 +497,8 @@ fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> 
 }
 
 impl BenchCluster {
-    /// Waits until one of the brokers accepts sends, answers all with success, and has its copies in sync.
+    /// Waits until one of the brokers accepts sends, answers all with success, and has its copies
+    /// in sync.
     fn find_master(&mut self, mode: DeploymentMode) -> Result<()> {
         let first = self.broker.port();
         let end = Instant::now() + START_TIMEOUT;
@@ -517,8 +526,8 @@ impl BenchCluster {
         }
     }
 
-    /// Whether the log of the `n`th broker contains anything. The files have their full length from the beginning, so
-    /// their allocated blocks are checked.
+    /// Whether the log of the `n`th broker contains anything. The files have their full length from
+    /// the beginning, so their allocated blocks are checked.
     fn has_records(&self, n: usize, mode: DeploymentMode) -> bool {
         let store = self.dir.join(format!("b{n}")).join("store");
         let log = match mode {
@@ -534,7 +543,8 @@ impl BenchCluster {
     }
 }
 
-/// Time from the command `rocketctl up` until the cluster is ready. The cluster is stopped afterwards.
+/// Time from the command `rocketctl up` until the cluster is ready. The cluster is stopped
+/// afterwards.
 pub(super) fn time_up(dir: &Path) -> Result<Duration> {
     fs::create_dir_all(dir)?;
     let file = dir.join("cluster.yaml");
@@ -703,8 +713,8 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// The command for a server of upstream with this heap size, which stores its data in `dir`. `more` is another
-/// directory with jars.
+/// The command for a server of upstream with this heap size, which stores its data in `dir`. `more`
+/// is another directory with jars.
 fn java(
     jars: &Path,
     dir: &Path,

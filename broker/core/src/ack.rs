@@ -1,0 +1,745 @@
+//! Responses to sends that have to wait for the log. Each response is queued with the position at
+//! which its message ends, and is sent when the watermark of its level has passed this position. A
+//! connection is woken once for all its responses that are ready.
+//!
+//! For the reason why no response is forgotten see [`store::WatermarkWaiters`].
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+use bytes::BytesMut;
+use protocol::send::{SendResponse, SendResponseTemplate, encode_send_response};
+use protocol::{RemotingCommand, SerializeType, response_code};
+use remoting::Connection;
+use store::{WatermarkWaiters, Watermarks};
+use tokio::sync::Notify;
+
+use crate::node::metrics::BrokerMetrics;
+
+/// If more than this many bytes wait to be flushed, answers of sends that need no flush are
+/// delayed, too. So senders slow down to the speed of the disk, before they reach the limit at
+/// which the store refuses messages (`store::StoreConfig::max_unflushed_bytes`, which is twice this
+/// value).
+const UNFLUSHED_WHEN_HELD: u64 = 128 << 20;
+
+/// Remark if the message is stored here, but too few slaves have acknowledged it.
+const NOT_REPLICATED: &str =
+    "the message is stored, but too few slaves have acknowledged it within slaveTimeout";
+
+/// Remark if the dledger group lost its leader while the send was waiting.
+const COMMIT_UNKNOWN_REMARK: &str =
+    "the group is changing its leader: it is not known whether the message is stored";
+
+/// What must have happened to a message before its send is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckLevel {
+    /// The message is in the page cache and in its queue, so that a client that then reads finds
+    /// it.
+    Confirmed,
+    /// The message is also on disk.
+    Flushed,
+    /// Confirmed, and enough slaves have the message.
+    Replicated,
+    /// On disk, and enough slaves have the message.
+    FlushedReplicated,
+}
+
+impl AckLevel {
+    /// Levels that do not depend on slaves.
+    const LOCAL: [Self; 2] = [Self::Confirmed, Self::Flushed];
+    /// Levels that depend on slaves.
+    const REPLICATED: [Self; 2] = [Self::Replicated, Self::FlushedReplicated];
+
+    /// The position up to which this level is reached. `replicated` is the position up to which
+    /// enough slaves have the log.
+    pub fn reached(self, marks: &Watermarks, replicated: u64) -> u64 {
+        let confirmed = marks
+            .confirm
+            .min(marks.flushed.saturating_add(UNFLUSHED_WHEN_HELD));
+        match self {
+            Self::Confirmed => confirmed,
+            Self::Flushed => marks.confirm.min(marks.flushed),
+            Self::Replicated => confirmed.min(replicated),
+            Self::FlushedReplicated => marks.confirm.min(marks.flushed).min(replicated),
+        }
+    }
+}
+
+/// The content of a response, besides its response code.
+#[derive(Debug, PartialEq, Eq)]
+pub enum AckPayload {
+    /// The message id and queue offset of one message.
+    Message,
+    /// Like `Message`, for a batch. Contains the positions of all messages except the first.
+    Batch(Box<[u64]>),
+    /// Like `Message`, for a half message. Contains the id of its transaction.
+    HalfMessage(Box<str>),
+    /// Where the message waits for its delivery time, and the handle to recall it.
+    Waiting(Box<str>),
+    /// Nothing: a transaction ended, or messages were acknowledged.
+    Done,
+    /// The complete frame, for a request that is no send.
+    Frame(Box<BytesMut>),
+    /// Nothing is sent. A waiting task gets the code and the remark.
+    Told(Arc<AckNotifier>),
+}
+
+/// The outcome for a task that waits for the log.
+#[derive(Debug, Default)]
+pub struct AckNotifier {
+    outcome: OnceLock<(i32, Option<String>)>,
+    told: Notify,
+}
+
+impl PartialEq for AckNotifier {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for AckNotifier {}
+
+impl AckNotifier {
+    fn tell(&self, code: i32, remark: Option<&str>) {
+        let _ = self.outcome.set((code, remark.map(str::to_owned)));
+        self.told.notify_one();
+    }
+
+    /// Waits for the outcome: a response code and a remark.
+    pub async fn outcome(&self) -> (i32, Option<String>) {
+        loop {
+            if let Some(outcome) = self.outcome.get() {
+                return outcome.clone();
+            }
+            self.told.notified().await;
+        }
+    }
+}
+
+/// The waiting response to a send.
+#[derive(Debug)]
+pub struct SendAck {
+    /// The opaque of the request.
+    pub opaque: i32,
+    /// The header format of the request.
+    pub serialize_type: SerializeType,
+    /// The code of the response if nothing fails: success, or that there is no slave.
+    pub code: i32,
+    /// Queue of the message.
+    pub queue_id: i32,
+    /// Offset of the (first) message in its queue.
+    pub queue_offset: i64,
+    /// Position of the (first) message in the log.
+    pub phy_offset: u64,
+    /// The content of the response.
+    pub said: AckPayload,
+    /// End of the last message in the log.
+    pub end: u64,
+    /// Bytes of the request, which count as in flight until the response is sent.
+    pub bytes: usize,
+    /// When the request was read.
+    pub started: Instant,
+    /// The value of [`AckTable::epoch`] before the message was appended.
+    pub era: u64,
+}
+
+/// The response to a send, and the level for which it must wait.
+#[derive(Debug)]
+pub struct PendingAck {
+    /// The level for which it must wait.
+    pub level: AckLevel,
+    /// The response.
+    pub answer: SendAck,
+}
+
+#[derive(Debug)]
+struct QueuedAck {
+    connection: Arc<Connection>,
+    answer: SendAck,
+}
+
+/// Writes answers to sends. It has the parts that are equal in all of them.
+#[derive(Debug)]
+pub struct SendResponseEncoder {
+    /// Host and port in upper-case hexadecimal digits, with which each message id begins.
+    host: String,
+    region: String,
+    trace_on: bool,
+    usual: SendResponseTemplate,
+}
+
+impl SendResponseEncoder {
+    /// For messages that are stored with this host.
+    pub fn new(store_host: SocketAddr, region: &str, trace_on: bool) -> Self {
+        let mut host = String::new();
+        let mut hex = |bytes: &[u8]| {
+            for byte in bytes {
+                host.push_str(&format!("{byte:02X}"));
+            }
+        };
+        match store_host.ip() {
+            IpAddr::V4(ip) => hex(&ip.octets()),
+            IpAddr::V6(ip) => hex(&ip.octets()),
+        }
+        hex(&u32::from(store_host.port()).to_be_bytes());
+        Self {
+            usual: SendResponseTemplate::new(&host, region, trace_on),
+            host,
+            region: region.to_owned(),
+            trace_on,
+        }
+    }
+
+    fn push_id(&self, ids: &mut String, phy_offset: u64) {
+        const HEX: &[u8; 16] = b"0123456789ABCDEF";
+        ids.push_str(&self.host);
+        for shift in (0..16).rev() {
+            ids.push(char::from(HEX[(phy_offset >> (shift * 4)) as usize & 15]));
+        }
+    }
+
+    /// Appends the response with this code and remark.
+    pub fn write(
+        &self,
+        out: &mut BytesMut,
+        response: &SendAck,
+        code: i32,
+        remark: Option<&str>,
+        ids: &mut String,
+    ) {
+        let remark = match code {
+            response_code::SYSTEM_ERROR => remark.or(Some(COMMIT_UNKNOWN_REMARK)),
+            _ => remark,
+        };
+        let usual = code == response_code::SUCCESS
+            && response.serialize_type == SerializeType::Json
+            && response.said == AckPayload::Message
+            && remark.is_none();
+        if usual {
+            let SendAck {
+                opaque,
+                phy_offset,
+                queue_id,
+                queue_offset,
+                ..
+            } = *response;
+            return self
+                .usual
+                .encode(out, opaque, phy_offset, queue_id, queue_offset);
+        }
+        match &response.said {
+            AckPayload::Frame(frame) if code == response_code::SUCCESS => {
+                return out.extend_from_slice(frame);
+            }
+            AckPayload::Told(told) => return told.tell(code, remark),
+            _ => {}
+        }
+        ids.clear();
+        self.push_id(ids, response.phy_offset);
+        let (mut transaction_id, mut recall_handle) = (None, None);
+        match &response.said {
+            AckPayload::Message => {}
+            AckPayload::Batch(more) => {
+                for offset in more {
+                    ids.push(',');
+                    self.push_id(ids, *offset);
+                }
+            }
+            AckPayload::HalfMessage(id) => transaction_id = Some(&**id),
+            AckPayload::Waiting(handle) => recall_handle = Some(&**handle),
+            AckPayload::Done | AckPayload::Frame(_) | AckPayload::Told(_) => {
+                let ended = RemotingCommand {
+                    opaque: response.opaque,
+                    serialize_type: response.serialize_type,
+                    remark: remark.map(str::to_owned),
+                    ..RemotingCommand::response(code)
+                };
+                return ended.encode(out);
+            }
+        }
+        encode_send_response(
+            out,
+            &SendResponse {
+                opaque: response.opaque,
+                serialize_type: response.serialize_type,
+                code,
+                remark,
+                msg_id: ids,
+                queue_id: response.queue_id,
+                queue_offset: response.queue_offset,
+                transaction_id,
+                recall_handle,
+                region: &self.region,
+                trace_on: self.trace_on,
+            },
+        );
+    }
+}
+
+/// All waiting responses.
+#[derive(Debug)]
+pub struct AckTable {
+    confirmed: WatermarkWaiters<QueuedAck>,
+    flushed: WatermarkWaiters<QueuedAck>,
+    replicated: WatermarkWaiters<QueuedAck>,
+    flushed_replicated: WatermarkWaiters<QueuedAck>,
+    /// Whether a send has ever waited for a slave. It is set before the watermarks are read again.
+    replicates: AtomicBool,
+    bytes: AtomicI64,
+    era: AtomicU64,
+    writer: ArcSwap<SendResponseEncoder>,
+    metrics: Arc<BrokerMetrics>,
+}
+
+impl AckTable {
+    /// Creates an empty table.
+    pub fn new(writer: SendResponseEncoder, metrics: Arc<BrokerMetrics>) -> Self {
+        Self {
+            confirmed: WatermarkWaiters::default(),
+            flushed: WatermarkWaiters::default(),
+            replicated: WatermarkWaiters::default(),
+            flushed_replicated: WatermarkWaiters::default(),
+            replicates: AtomicBool::new(false),
+            bytes: AtomicI64::new(0),
+            era: AtomicU64::new(0),
+            writer: ArcSwap::from_pointee(writer),
+            metrics,
+        }
+    }
+
+    /// The current writer of responses.
+    pub fn writer(&self) -> arc_swap::Guard<Arc<SendResponseEncoder>> {
+        self.writer.load()
+    }
+
+    /// Sets a new writer, because `regionId` or `traceOn` has changed.
+    pub fn set_writer(&self, writer: SendResponseEncoder) {
+        self.writer.store(Arc::new(writer));
+    }
+
+    /// Bytes of the sends that are not answered yet.
+    pub fn bytes_in_flight(&self) -> i64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Number of waiting responses.
+    pub fn waiting(&self) -> usize {
+        AckLevel::LOCAL
+            .into_iter()
+            .chain(AckLevel::REPLICATED)
+            .map(|level| self.queue(level).len())
+            .sum()
+    }
+
+    /// Queues the response until the watermark of its level, which `reached` returns, has passed
+    /// its end. Returns the answer if that is already so.
+    pub fn wait(
+        &self,
+        level: AckLevel,
+        connection: &Arc<Connection>,
+        answer: SendAck,
+        reached: impl Fn() -> u64,
+    ) -> Option<SendAck> {
+        if AckLevel::REPLICATED.contains(&level) {
+            self.replicates.store(true, Ordering::SeqCst);
+        }
+        let (end, bytes, era) = (answer.end, answer.bytes, answer.era);
+        let waiting = QueuedAck {
+            connection: Arc::clone(connection),
+            answer,
+        };
+        // This is counted first, because another thread may send the response at any time.
+        self.bytes.fetch_add(count(bytes), Ordering::Relaxed);
+        connection.begin_waiting(bytes);
+        let current = || {
+            if self.epoch() == era {
+                reached()
+            } else {
+                u64::MAX
+            }
+        };
+        let back = self.queue(level).wait(end, waiting, current)?;
+        self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
+        connection.end_waiting(bytes);
+        Some(self.check_epoch(back.answer))
+    }
+
+    /// Sends every response whose position is reached.
+    pub fn release(&self, marks: &Watermarks, replicated: u64) {
+        for level in AckLevel::LOCAL {
+            self.release_queue(level, level.reached(marks, replicated));
+        }
+        self.release_replicated(marks, replicated);
+    }
+
+    /// The same after a report of a slave: sends only answers that wait for slaves.
+    pub fn release_replicated(&self, marks: &Watermarks, replicated: u64) {
+        if !self.replicates.load(Ordering::SeqCst) {
+            return;
+        }
+        for level in AckLevel::REPLICATED {
+            self.release_queue(level, level.reached(marks, replicated));
+        }
+    }
+
+    fn release_queue(&self, level: AckLevel, reached: u64) {
+        let done = self.queue(level).release(reached);
+        if !done.is_empty() {
+            self.give(done, None);
+        }
+    }
+
+    /// Answers all waiting sends with an error, because the log has failed.
+    pub fn fail_all(&self, remark: &str) {
+        self.fail_all_with(response_code::SYSTEM_ERROR, remark);
+    }
+
+    /// Incremented each time the outcome of the waiting sends becomes unknown.
+    pub fn epoch(&self) -> u64 {
+        self.era.load(Ordering::Acquire)
+    }
+
+    /// Answers all waiting sends with "outcome unknown", because the group's log may lose their
+    /// messages. Sends that were appended but are not queued yet get the same response. Call this
+    /// before other messages can take their place in the log.
+    pub fn begin_epoch(&self) {
+        self.era.fetch_add(1, Ordering::AcqRel);
+        self.fail_all(COMMIT_UNKNOWN_REMARK);
+    }
+
+    /// Returns the response, or "outcome unknown" if the era has changed.
+    pub fn check_epoch(&self, answer: SendAck) -> SendAck {
+        if answer.era == self.epoch() {
+            return answer;
+        }
+        SendAck {
+            code: response_code::SYSTEM_ERROR,
+            ..answer
+        }
+    }
+
+    /// Answers all waiting sends with this code.
+    pub fn fail_all_with(&self, code: i32, remark: &str) {
+        for level in AckLevel::LOCAL.into_iter().chain(AckLevel::REPLICATED) {
+            let done = self.take(level, |_| true);
+            self.give(done, Some((code, remark)));
+        }
+    }
+
+    /// Answers FLUSH_SLAVE_TIMEOUT to sends that were read before this time and that too few slaves
+    /// have acknowledged.
+    pub fn expire_replicated(&self, before: Instant, replicated: u64) {
+        if !self.replicates.load(Ordering::SeqCst) {
+            return;
+        }
+        for level in AckLevel::REPLICATED {
+            let done = self.take(level, |w| {
+                w.answer.started <= before && w.answer.end > replicated
+            });
+            self.give(
+                done,
+                Some((response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED)),
+            );
+        }
+    }
+
+    /// Answers the sends that still wait for slaves, because no more reports will arrive. Their
+    /// messages are stored here, and maybe on a slave.
+    pub fn give_up_replicated(&self) {
+        for level in AckLevel::REPLICATED {
+            let done = self.take(level, |_| true);
+            self.give(
+                done,
+                Some((response_code::FLUSH_SLAVE_TIMEOUT, NOT_REPLICATED)),
+            );
+        }
+    }
+
+    /// Sends the responses of sends that were read before this time and are delayed only because
+    /// the disk is slow. They promise no flush.
+    pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
+        for (level, reached) in [
+            (AckLevel::Confirmed, confirm),
+            (AckLevel::Replicated, confirm.min(replicated)),
+        ] {
+            let done = self.take(level, |w| {
+                w.answer.started <= before && w.answer.end <= reached
+            });
+            self.give(done, None);
+        }
+    }
+
+    /// Answers FLUSH_DISK_TIMEOUT to sends that were read before this time.
+    pub fn expire(&self, before: Instant) {
+        for level in [AckLevel::Flushed, AckLevel::FlushedReplicated] {
+            let done = self.take(level, |w| w.answer.started <= before);
+            self.give(
+                done,
+                Some((
+                    response_code::FLUSH_DISK_TIMEOUT,
+                    "the message is written but its flush takes longer than syncFlushTimeout",
+                )),
+            );
+        }
+    }
+
+    fn take(&self, level: AckLevel, is_done: impl Fn(&QueuedAck) -> bool) -> Vec<QueuedAck> {
+        self.queue(level).take(|_, waiting| is_done(waiting))
+    }
+
+    fn give(&self, mut done: Vec<QueuedAck>, failure: Option<(i32, &str)>) {
+        let bytes: usize = done.iter().map(|w| w.answer.bytes).sum();
+        self.bytes.fetch_sub(count(bytes), Ordering::Relaxed);
+        done.sort_by_key(|w| w.connection.id());
+        let writer = self.writer();
+        let mut out = BytesMut::new();
+        let mut ids = String::new();
+        for group in done.chunk_by(|a, b| a.connection.id() == b.connection.id()) {
+            out.clear();
+            let bytes = group.iter().map(|w| w.answer.bytes).sum();
+            group[0].connection.end_waiting(bytes);
+            for waiting in group {
+                let (code, remark) = failure
+                    .map_or((waiting.answer.code, None), |(code, remark)| {
+                        (code, Some(remark))
+                    });
+                writer.write(&mut out, &waiting.answer, code, remark, &mut ids);
+                self.metrics
+                    .put_latency
+                    .record(waiting.answer.started.elapsed());
+            }
+            group[0].connection.send_encoded(&out);
+        }
+    }
+
+    fn queue(&self, level: AckLevel) -> &WatermarkWaiters<QueuedAck> {
+        match level {
+            AckLevel::Confirmed => &self.confirmed,
+            AckLevel::Flushed => &self.flushed,
+            AckLevel::Replicated => &self.replicated,
+            AckLevel::FlushedReplicated => &self.flushed_replicated,
+        }
+    }
+}
+
+fn count(bytes: usize) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn table() -> AckTable {
+        let writer = SendResponseEncoder::new("10.0.0.1:10911".parse().unwrap(), "R", true);
+        AckTable::new(writer, Arc::default())
+    }
+
+    fn connection() -> Arc<Connection> {
+        Connection::detached(
+            "10.0.0.9:1".parse().unwrap(),
+            "10.0.0.1:10911".parse().unwrap(),
+        )
+    }
+
+    fn answer(opaque: i32, end: u64) -> SendAck {
+        SendAck {
+            opaque,
+            serialize_type: SerializeType::Json,
+            code: response_code::SUCCESS,
+            queue_id: 3,
+            queue_offset: 7,
+            phy_offset: end - 100,
+            said: AckPayload::Message,
+            end,
+            bytes: 100,
+            started: Instant::now(),
+            era: 0,
+        }
+    }
+
+    fn marks(confirm: u64, flushed: u64) -> Watermarks {
+        Watermarks {
+            appended: 1_000,
+            written: confirm,
+            flushed,
+            confirm,
+            poisoned: false,
+        }
+    }
+
+    /// The `(opaque, code)` of the responses that a connection was sent, in order.
+    fn sent(connection: &Connection) -> Vec<(i32, i32)> {
+        let frames = connection.take_sent();
+        let mut rest = &frames[..];
+        let mut responses = Vec::new();
+        while let Some((length, after)) = rest.split_first_chunk::<4>() {
+            let (frame, next) = after.split_at(u32::from_be_bytes(*length) as usize);
+            let command = RemotingCommand::decode(frame).unwrap();
+            responses.push((command.opaque, command.code));
+            rest = next;
+        }
+        responses
+    }
+
+    #[test]
+    fn a_slow_disk_holds_answers_back_but_not_for_ever() {
+        let (table, a) = (table(), connection());
+        let end = UNFLUSHED_WHEN_HELD + 1_000;
+        let slow = marks(end + 5_000, 0);
+        let reached = || AckLevel::Confirmed.reached(&slow, 0);
+        assert!(
+            table
+                .wait(AckLevel::Confirmed, &a, answer(1, end), reached)
+                .is_none()
+        );
+        table.release(&slow, 0);
+        assert_eq!(sent(&a), []);
+        table.release(&marks(end + 5_000, 1_000), 0);
+        assert_eq!(sent(&a), [(1, response_code::SUCCESS)]);
+
+        assert!(
+            table
+                .wait(AckLevel::Confirmed, &a, answer(2, end), reached)
+                .is_none()
+        );
+        assert!(
+            table
+                .wait(AckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
+                .is_none()
+        );
+        table.release_held(slow.confirm, 0, Instant::now());
+        assert_eq!(sent(&a), [(2, response_code::SUCCESS)]);
+        assert_eq!(table.waiting(), 1);
+    }
+
+    #[test]
+    fn answers_are_given_in_order_of_position_when_their_level_is_reached() {
+        let (table, a, b) = (table(), connection(), connection());
+        for (who, opaque, end) in [(&a, 1, 200), (&b, 2, 100), (&a, 3, 300)] {
+            assert!(
+                table
+                    .wait(AckLevel::Confirmed, who, answer(opaque, end), || 0)
+                    .is_none()
+            );
+        }
+        assert!(
+            table
+                .wait(AckLevel::Flushed, &a, answer(4, 150), || 0)
+                .is_none()
+        );
+        assert_eq!((table.waiting(), table.bytes_in_flight()), (4, 400));
+        table.release(&marks(100, 0), 0);
+        assert_eq!((sent(&a), sent(&b)), (vec![], vec![(2, 0)]));
+        table.release(&marks(300, 120), 0);
+        assert_eq!(sent(&a), [(1, 0), (3, 0)]);
+        table.release(&marks(300, 150), 0);
+        assert_eq!(sent(&a), [(4, 0)]);
+        assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
+    }
+
+    #[test]
+    fn a_position_reached_meanwhile_is_not_waited_for() {
+        let (table, a) = (table(), connection());
+        let back = table.wait(AckLevel::Confirmed, &a, answer(1, 200), || 200);
+        assert_eq!(back.map(|a| a.opaque), Some(1));
+        assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
+    }
+
+    #[test]
+    fn a_flush_that_takes_too_long_is_said_and_a_failed_log_fails_everybody() {
+        let (table, a) = (table(), connection());
+        assert!(
+            table
+                .wait(AckLevel::Flushed, &a, answer(1, 200), || 0)
+                .is_none()
+        );
+        table.expire(Instant::now() - Duration::from_secs(1));
+        assert_eq!(sent(&a), []);
+        table.expire(Instant::now());
+        assert_eq!(sent(&a), [(1, response_code::FLUSH_DISK_TIMEOUT)]);
+        assert!(
+            table
+                .wait(AckLevel::Confirmed, &a, answer(2, 200), || 0)
+                .is_none()
+        );
+        table.fail_all("the disk failed");
+        assert_eq!(sent(&a), [(2, response_code::SYSTEM_ERROR)]);
+        assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
+    }
+
+    #[test]
+    fn message_ids_are_those_of_upstream() {
+        let table = table();
+        let mut out = BytesMut::new();
+        let batch = SendAck {
+            said: AckPayload::Batch(Box::new([0x1234])),
+            ..answer(1, 100)
+        };
+        table
+            .writer()
+            .write(&mut out, &batch, 0, None, &mut String::new());
+        let command = RemotingCommand::decode(&out[4..]).unwrap();
+        assert_eq!(
+            command.ext("msgId"),
+            Some("0A00000100002A9F0000000000000000,0A00000100002A9F0000000000001234")
+        );
+        assert_eq!(command.ext("MSG_REGION"), Some("R"));
+    }
+
+    #[test]
+    fn answers_of_transactions_are_those_of_upstream() {
+        let table = table();
+        let written = |said: AckPayload, code: i32| {
+            let mut out = BytesMut::new();
+            let answer = SendAck {
+                said,
+                ..answer(1, 100)
+            };
+            let ids = &mut String::new();
+            table.writer().write(&mut out, &answer, code, None, ids);
+            RemotingCommand::decode(&out[4..]).unwrap()
+        };
+        let half = written(AckPayload::HalfMessage("U".into()), response_code::SUCCESS);
+        assert_eq!(half.ext("transactionId"), Some("U"));
+        assert_eq!(half.ext("queueOffset"), Some("7"));
+        let ended = written(AckPayload::Done, response_code::SUCCESS);
+        assert_eq!(
+            (ended.code, ended.opaque, ended.ext_fields.len()),
+            (0, 1, 0)
+        );
+        let late = written(AckPayload::Done, response_code::FLUSH_DISK_TIMEOUT);
+        assert_eq!(late.code, response_code::FLUSH_DISK_TIMEOUT);
+    }
+
+    #[test]
+    fn a_replicated_answer_waits_for_slaves_and_with_sync_flush_for_the_disk_as_well() {
+        let (table, a) = (table(), connection());
+        for (opaque, level) in [(1, AckLevel::Replicated), (2, AckLevel::FlushedReplicated)] {
+            assert!(table.wait(level, &a, answer(opaque, 200), || 0).is_none());
+        }
+        table.release(&marks(300, 0), 199);
+        assert_eq!(sent(&a), []);
+        table.release_replicated(&marks(300, 100), 200);
+        assert_eq!(sent(&a), [(1, response_code::SUCCESS)]);
+        table.release(&marks(300, 200), 200);
+        assert_eq!(sent(&a), [(2, response_code::SUCCESS)]);
+
+        for (opaque, end) in [(3, 200), (4, 300)] {
+            let answer = answer(opaque, end);
+            assert!(table.wait(AckLevel::Replicated, &a, answer, || 0).is_none());
+        }
+        table.expire_replicated(Instant::now() - Duration::from_secs(1), 200);
+        assert_eq!(sent(&a), []);
+        table.expire_replicated(Instant::now(), 200);
+        assert_eq!(sent(&a), [(4, response_code::FLUSH_SLAVE_TIMEOUT)]);
+        table.give_up_replicated();
+        assert_eq!(sent(&a), [(3, response_code::FLUSH_SLAVE_TIMEOUT)]);
+        assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
+    }
+}

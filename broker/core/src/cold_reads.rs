@@ -1,0 +1,227 @@
+//! Limits how much consumer groups read from the old part of the log (`coldDataFlowControlEnable`).
+//! Such reads come from disk, and too many of them would slow down sends and all other consumers.
+//!
+//! Upstream: `ColdDataCgCtrService`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+/// The bytes of each group are counted anew after this time.
+const PERIOD: Duration = Duration::from_secs(5);
+/// A group that has read no old messages for this long is forgotten.
+const IDLE_GROUP_TTL: Duration = Duration::from_secs(60);
+/// Limit of groups with a threshold of their own.
+const MAX_THRESHOLDS: usize = 10_000;
+/// Limit of pulls that wait because their group has read too much.
+const MAX_HELD: usize = 10_000;
+
+/// How many bytes may be read from the old part of the log in 5 s.
+#[derive(Clone, Copy, Debug)]
+pub struct ColdReadLimits {
+    /// By one group without a threshold of its own (`cgColdReadThreshold`).
+    pub group: i64,
+    /// By all groups together (`globalColdReadThreshold`).
+    pub all: i64,
+}
+
+/// See the description of this file.
+#[derive(Debug)]
+pub struct ColdReadLimiter {
+    table: Mutex<ColdReadTable>,
+    /// One permit for each pull that waits.
+    pub held: Arc<Semaphore>,
+}
+
+impl Default for ColdReadLimiter {
+    fn default() -> Self {
+        Self {
+            table: Mutex::default(),
+            held: Arc::new(Semaphore::new(MAX_HELD)),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct ColdReadTable {
+    /// When the current period began, on the monotonic clock.
+    begun: Duration,
+    /// Bytes that all groups have read in this period.
+    all: i64,
+    groups: HashMap<Box<str>, GroupColdReads>,
+    /// Thresholds of single groups. They are kept until the broker stops, as in upstream.
+    thresholds: BTreeMap<Box<str>, i64>,
+}
+
+#[derive(Debug, Default)]
+struct GroupColdReads {
+    /// Bytes in this period.
+    bytes: i64,
+    last: Duration,
+    last_ms: i64,
+    first_ms: i64,
+}
+
+impl ColdReadTable {
+    /// Begins another period if it is time.
+    fn roll_period(&mut self, now: Duration) {
+        if now.saturating_sub(self.begun) < PERIOD {
+            return;
+        }
+        self.begun = now;
+        self.all = 0;
+        self.groups.retain(|_, group| {
+            group.bytes = 0;
+            now.saturating_sub(group.last) < IDLE_GROUP_TTL
+        });
+    }
+}
+
+impl ColdReadLimiter {
+    /// Counts bytes that a group has read from the old part of the log. Takes the time of both
+    /// clocks.
+    pub fn add(&self, group: &str, bytes: usize, now: Duration, now_ms: i64) {
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let mut table = self.table.lock();
+        table.roll_period(now);
+        table.all = table.all.saturating_add(bytes);
+        let group = match table.groups.get_mut(group) {
+            Some(group) => group,
+            None => table.groups.entry(group.into()).or_insert(GroupColdReads {
+                first_ms: now_ms,
+                ..GroupColdReads::default()
+            }),
+        };
+        group.bytes = group.bytes.saturating_add(bytes);
+        (group.last, group.last_ms) = (now, now_ms);
+    }
+
+    /// Whether a group has to wait with its next read. Groups that have read nothing old are never
+    /// slowed down.
+    pub fn is_over_limit(&self, group: &str, limits: ColdReadLimits, now: Duration) -> bool {
+        let mut table = self.table.lock();
+        table.roll_period(now);
+        let Some(known) = table.groups.get(group).filter(|known| known.bytes > 0) else {
+            return false;
+        };
+        let threshold = table.thresholds.get(group).copied();
+        known.bytes >= threshold.unwrap_or(limits.group) || table.all >= limits.all
+    }
+
+    /// Sets the threshold of a group (2001). Returns false if too many groups have one.
+    #[must_use]
+    pub fn set_threshold(&self, group: &str, bytes: i64) -> bool {
+        let thresholds = &mut self.table.lock().thresholds;
+        let has_room = thresholds.len() < MAX_THRESHOLDS || thresholds.contains_key(group);
+        if has_room {
+            thresholds.insert(group.into(), bytes);
+        }
+        has_room
+    }
+
+    /// Removes the threshold of a group (2002).
+    pub fn remove_threshold(&self, group: &str) {
+        self.table.lock().thresholds.remove(group);
+    }
+
+    /// The response to 2003.
+    pub fn encode(&self, limits: ColdReadLimits, now: Duration) -> String {
+        let mut table = self.table.lock();
+        table.roll_period(now);
+        let runtime: BTreeMap<&str, serde_json::Value> = table
+            .groups
+            .iter()
+            .map(|(name, group)| {
+                let row = json!({
+                    "coldAcc": group.bytes,
+                    "createTimeMills": group.first_ms,
+                    "lastColdReadTimeMills": group.last_ms,
+                });
+                (&**name, row)
+            })
+            .collect();
+        json!({
+            "cgColdReadThreshold": limits.group,
+            "configTable": table.thresholds,
+            "globalAcc": table.all,
+            "globalColdReadThreshold": limits.all,
+            "runtimeTable": runtime,
+        })
+        .to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: ColdReadLimits = ColdReadLimits {
+        group: 100,
+        all: 250,
+    };
+
+    fn at(second: u64) -> Duration {
+        Duration::from_secs(1_000 + second)
+    }
+
+    #[test]
+    fn a_group_waits_until_the_next_period() {
+        let reads = ColdReadLimiter::default();
+        assert!(!reads.is_over_limit("A", LIMITS, at(0)));
+        reads.add("A", 99, at(0), 0);
+        assert!(!reads.is_over_limit("A", LIMITS, at(1)));
+        reads.add("A", 1, at(1), 0);
+        assert!(reads.is_over_limit("A", LIMITS, at(4)));
+        assert!(!reads.is_over_limit("A", LIMITS, at(5)));
+        reads.add("A", 1, at(5), 0);
+        assert!(!reads.is_over_limit("A", LIMITS, at(6)));
+    }
+
+    #[test]
+    fn a_group_can_have_its_own_threshold() {
+        let reads = ColdReadLimiter::default();
+        reads.add("A", 150, at(0), 0);
+        assert!(reads.set_threshold("A", 200));
+        assert!(!reads.is_over_limit("A", LIMITS, at(0)));
+        assert!(reads.set_threshold("A", 150));
+        assert!(reads.is_over_limit("A", LIMITS, at(0)));
+        reads.remove_threshold("A");
+        reads.add("B", 50, at(0), 0);
+        assert!(reads.is_over_limit("A", LIMITS, at(0)));
+        assert!(!reads.is_over_limit("B", LIMITS, at(0)));
+    }
+
+    #[test]
+    fn all_groups_together_have_a_limit() {
+        let reads = ColdReadLimiter::default();
+        for group in ["A", "B", "C"] {
+            reads.add(group, 90, at(0), 0);
+        }
+        assert!(reads.is_over_limit("A", LIMITS, at(1)));
+        assert!(
+            !reads.is_over_limit("new", LIMITS, at(1)),
+            "it has read nothing"
+        );
+    }
+
+    #[test]
+    fn the_table_has_upstreams_names() {
+        let reads = ColdReadLimiter::default();
+        assert!(reads.set_threshold("B", 7));
+        reads.add("A", 90, at(0), 1_700_000_000_000);
+        reads.add("A", 9, at(1), 1_700_000_000_900);
+        assert_eq!(
+            reads.encode(LIMITS, at(2)),
+            concat!(
+                r#"{"cgColdReadThreshold":100,"configTable":{"B":7},"globalAcc":99,"globalColdReadThreshold":250,"#,
+                r#""runtimeTable":{"A":{"coldAcc":99,"createTimeMills":1700000000000,"lastColdReadTimeMills":1700000000900}}}"#,
+            )
+        );
+        let later = reads.encode(LIMITS, at(70));
+        assert!(later.contains(r#""runtimeTable":{}"#), "{later}");
+    }
+}

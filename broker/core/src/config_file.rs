@@ -1,0 +1,356 @@
+//! The JSON files in `<root>/config`, in the format of the Java broker.
+//!
+//! Each write replaces the whole file ([`store::replace_file`]) and keeps the old content as
+//! `<name>.bak`, so after a crash at least one of the two is complete. Reading tries the file first
+//! and then its `.bak`. One thread writes all files ([`ConfigFileWriter`]), so requests never wait
+//! for the disk.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use protocol::json;
+use remoting::LogThrottle;
+use serde::de::DeserializeOwned;
+
+/// Pause after a failed write. A new request for the same file ends it.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigFileError {
+    #[error("cannot read {path}")]
+    Read {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "{path} is damaged ({reason}), and there is no .bak that can be read. Put back a copy of the file, or delete it to start without what it contained"
+    )]
+    Damaged { path: PathBuf, reason: String },
+    /// The file needs a feature that this broker does not support.
+    #[error("{path} cannot be taken over: {reason}")]
+    Unsupported { path: PathBuf, reason: String },
+}
+
+/// The content of `path`, or of its `.bak` if the file is missing, empty or damaged; `None` if
+/// neither exists.
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
+    let main = read_one(path)?;
+    let reason = match main {
+        Some(Ok(value)) => return Ok(Some(value)),
+        Some(Err(reason)) => Some(reason),
+        None => None,
+    };
+    let backup = backup_path(path);
+    match (read_one(&backup)?, reason) {
+        (Some(Ok(value)), reason) => {
+            tracing::warn!(file = %path.display(), reason = reason.unwrap_or_else(|| "missing or empty".to_owned()), "read the .bak instead");
+            Ok(Some(value))
+        }
+        (None | Some(Err(_)), Some(reason)) | (Some(Err(reason)), None) => {
+            Err(ConfigFileError::Damaged {
+                path: path.to_owned(),
+                reason,
+            })
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+fn read_one<T: DeserializeOwned>(
+    path: &Path,
+) -> Result<Option<Result<T, String>>, ConfigFileError> {
+    let text = match fs::read(path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => {
+            return Err(ConfigFileError::Read {
+                path: path.to_owned(),
+                source,
+            });
+        }
+    };
+    if text.trim_ascii().is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(
+        json::from_slice(&text).map_err(|error| error.to_string()),
+    ))
+}
+
+/// Replaces the content of `path` durably, and keeps the old content as `.bak`.
+pub fn write(path: &Path, text: &str) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(directory)?;
+    let backup = backup_path(path);
+    if path.exists() {
+        // The old file keeps its name until it is replaced, so one of the two names always has
+        // complete content.
+        match fs::remove_file(&backup) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        if fs::hard_link(path, &backup).is_err() {
+            fs::copy(path, &backup)?;
+        }
+    }
+    store::replace_file(path, text.as_bytes())
+}
+
+/// Creates an empty file that only the broker's own user can read, if there is none. Later writes
+/// keep this.
+pub fn ensure_private_file(path: &Path) {
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create_new(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let created = fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
+        .and_then(|()| options.open(path).map(drop));
+    if let Err(error) = created
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        // The write that follows fails for the same reason and is tried again.
+        tracing::debug!(file = %path.display(), %error, "cannot create the file");
+    }
+}
+
+fn backup_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".bak");
+    PathBuf::from(name)
+}
+
+/// The thread that writes config files. If a file is requested several times, only its newest text
+/// is written.
+#[derive(Debug)]
+pub struct ConfigFileWriter {
+    shared: Arc<ConfigWriterShared>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Debug, Default)]
+struct ConfigWriterShared {
+    state: Mutex<ConfigWriterState>,
+    changed: Condvar,
+}
+
+/// The content of a file, or a function that returns it.
+enum ConfigFileContent {
+    Ready(String),
+    Later(Box<dyn FnOnce() -> String + Send>),
+}
+
+impl std::fmt::Debug for ConfigFileContent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Text")
+    }
+}
+
+#[derive(Debug, Default)]
+struct ConfigWriterState {
+    pending: BTreeMap<PathBuf, ConfigFileContent>,
+    writing: bool,
+    failed: bool,
+    stopped: bool,
+}
+
+impl ConfigFileWriter {
+    /// Starts the thread.
+    pub fn start() -> io::Result<Self> {
+        let shared = Arc::new(ConfigWriterShared::default());
+        let thread = std::thread::Builder::new()
+            .name("config-saver".to_owned())
+            .spawn({
+                let shared = Arc::clone(&shared);
+                move || shared.run()
+            })?;
+        Ok(Self {
+            shared,
+            thread: Mutex::new(Some(thread)),
+        })
+    }
+
+    /// Requests that `path` is replaced by `text`. Call this under the lock of the encoded table,
+    /// because the last call wins.
+    pub fn save(&self, path: PathBuf, text: String) {
+        self.put(path, ConfigFileContent::Ready(text));
+    }
+
+    /// The same, but the text is made on the saver's thread, and only if there is no newer request.
+    pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
+        self.put(path, ConfigFileContent::Later(Box::new(text)));
+    }
+
+    fn put(&self, path: PathBuf, text: ConfigFileContent) {
+        let mut state = self.shared.state.lock();
+        state.pending.insert(path, text);
+        state.failed = false;
+        self.shared.changed.notify_all();
+    }
+
+    /// Whether all requested files are written.
+    pub fn is_idle(&self) -> bool {
+        let state = self.shared.state.lock();
+        !state.writing && state.pending.is_empty()
+    }
+
+    /// Waits until all requested files are written. Returns false if a write has failed.
+    pub fn flush(&self) -> bool {
+        let mut state = self.shared.state.lock();
+        while (state.writing || !state.pending.is_empty()) && !state.failed && !state.stopped {
+            self.shared.changed.wait(&mut state);
+        }
+        state.pending.is_empty()
+    }
+
+    /// Writes the requested files and ends the thread.
+    pub fn stop(&self) {
+        self.flush();
+        self.shared.state.lock().stopped = true;
+        self.shared.changed.notify_all();
+        if let Some(thread) = self.thread.lock().take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the config saver panicked");
+        }
+    }
+}
+
+impl Drop for ConfigFileWriter {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl ConfigWriterShared {
+    fn run(&self) {
+        let mut outages: BTreeMap<PathBuf, LogThrottle> = BTreeMap::new();
+        let mut state = self.state.lock();
+        loop {
+            if state.stopped {
+                return;
+            }
+            if state.failed {
+                if self.changed.wait_for(&mut state, RETRY_AFTER).timed_out() {
+                    state.failed = false;
+                }
+                continue;
+            }
+            let Some((path, text)) = state.pending.pop_first() else {
+                self.changed.wait(&mut state);
+                continue;
+            };
+            state.writing = true;
+            let (text, result) = MutexGuard::unlocked(&mut state, || {
+                let text = match text {
+                    ConfigFileContent::Ready(text) => text,
+                    ConfigFileContent::Later(make) => make(),
+                };
+                let result = write(&path, &text);
+                (text, result)
+            });
+            state.writing = false;
+            if let Err(error) = result {
+                let outage = outages.entry(path.clone()).or_default();
+                if outage.record_failure(Instant::now(), &error.to_string()) {
+                    tracing::error!(
+                        "cannot write {}: {error}. A restart would lose the changes since the last write. The broker tries again every second: make room on the disk, or give it write access",
+                        path.display()
+                    );
+                }
+                state
+                    .pending
+                    .entry(path)
+                    .or_insert(ConfigFileContent::Ready(text));
+                state.failed = true;
+            } else if outages.remove(&path).is_some() {
+                tracing::info!("{} is written again", path.display());
+            }
+            self.changed.notify_all();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type TestTable = BTreeMap<String, BTreeMap<String, i64>>;
+
+    #[test]
+    fn the_previous_version_stays_as_bak_and_is_read_when_the_file_is_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config/x.json");
+        assert!(read::<TestTable>(&path).unwrap().is_none());
+        write(&path, r#"{"offsetTable":{"a":1}}"#).unwrap();
+        write(&path, r#"{"offsetTable":{"a":2}}"#).unwrap();
+        assert_eq!(
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            2
+        );
+        fs::write(&path, r#"{"offsetTable":{"a":"#).unwrap();
+        assert_eq!(
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            1
+        );
+        fs::write(&path, "").unwrap();
+        assert_eq!(
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            1
+        );
+        fs::remove_file(&path).unwrap();
+        assert_eq!(
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
+            1
+        );
+    }
+
+    #[test]
+    fn a_file_and_bak_both_damaged_are_an_error_not_an_empty_table() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.json");
+        fs::write(&path, "{").unwrap();
+        assert!(matches!(
+            read::<TestTable>(&path),
+            Err(ConfigFileError::Damaged { .. })
+        ));
+        fs::write(directory.path().join("x.json.bak"), "{").unwrap();
+        assert!(matches!(
+            read::<TestTable>(&path),
+            Err(ConfigFileError::Damaged { .. })
+        ));
+    }
+
+    #[test]
+    fn unquoted_integer_keys_of_fastjson_are_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.json");
+        fs::write(&path, "{\n\t\"offsetTable\":{0:5,1:7\n\t}\n}").unwrap();
+        assert_eq!(
+            read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["1"],
+            7
+        );
+    }
+
+    #[test]
+    fn the_saver_writes_the_newest_text_and_reports_a_failure() {
+        let directory = tempfile::tempdir().unwrap();
+        let saver = ConfigFileWriter::start().unwrap();
+        let path = directory.path().join("a.json");
+        for n in 0..100 {
+            saver.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
+        }
+        assert!(saver.flush());
+        assert_eq!(read::<TestTable>(&path).unwrap().unwrap()["n"]["n"], 99);
+        let blocked = directory.path().join("file");
+        fs::write(&blocked, "x").unwrap();
+        saver.save(blocked.join("b.json"), "{}".to_owned());
+        assert!(!saver.flush());
+        saver.stop();
+    }
+}

@@ -1,0 +1,413 @@
+//! The last step for delayed messages and timer messages: they are stored in their real topics.
+//!
+//! A master stores them in its own log. A slave that acts for its master sends them to other
+//! masters of the cluster.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use protocol::message::{RecordView, property, remove_property, tags_code};
+use store::{AppendPriority, ConsumeQueue, MessageStore, PutError, PutMessage, TagsCode};
+
+use crate::metadata::topic::{TRANS_HALF_TOPIC, TopicConfigManager, validate_name};
+use crate::node::stats::BrokerStatsManager;
+
+/// Limit of messages that are read and delivered at once.
+pub(super) const BATCH_MESSAGES: usize = 1024;
+/// Limit of bytes that are delivered at once; far below the size of the tail ring.
+pub(super) const BATCH_BYTES: usize = 1024 * 1024;
+/// Pause after a message could not be stored (upstream `DELAY_FOR_A_PERIOD`).
+const RETRY_AFTER_MS: i64 = 10_000;
+/// The same if the log was only busy.
+const BUSY_RETRY_AFTER_MS: i64 = 20;
+
+/// Properties that would delay a message again on the broker that it is sent to, or that belong to
+/// the place where it waited.
+const DELAY_PROPERTIES: &[&str] = &[
+    "DELAY",
+    "TIMER_DELAY_SEC",
+    "TIMER_DELAY_MS",
+    "TIMER_DELIVER_MS",
+    property::REAL_TOPIC,
+    property::REAL_QID,
+];
+
+/// Where messages go when they are due.
+#[derive(Clone)]
+pub enum DeliveryTarget {
+    /// Into the log of this broker, which is the master.
+    OwnLog,
+    /// To other masters of the cluster, because this broker is a slave that acts for its master. It
+    /// never writes to its own log.
+    OtherMasters(Arc<dyn EscapeBridge>),
+}
+
+/// Sends messages to other masters of the cluster.
+pub trait EscapeBridge: Send + Sync {
+    /// Sends the messages and blocks until each has an outcome: it is stored, or the reason why no
+    /// master has stored it.
+    fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), String>>;
+}
+
+/// A message for another master.
+#[derive(Clone, Debug)]
+pub struct EscapeMessage<'a> {
+    /// Its topic there.
+    pub topic: &'a str,
+    /// Its queue here. The other master may have fewer.
+    pub queue_id: i32,
+    /// Whether it is a half message of a transaction.
+    pub half: bool,
+    /// Its record in the log of this broker.
+    pub record: RecordView<'a>,
+    /// Its properties there.
+    pub properties: Vec<u8>,
+}
+
+/// Why a batch was not delivered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DeliveryError {
+    /// The log is busy and will accept messages again soon.
+    #[error("{0}")]
+    Busy(String),
+    /// The store does not accept messages at the moment, or a file cannot be read or written.
+    #[error("{0}")]
+    Later(String),
+    /// One of the messages can never be stored.
+    #[error("{0}")]
+    Unusable(String),
+}
+
+impl DeliveryError {
+    pub(super) fn retry_delay_ms(&self) -> i64 {
+        match self {
+            Self::Busy(_) => BUSY_RETRY_AFTER_MS,
+            Self::Later(_) | Self::Unusable(_) => RETRY_AFTER_MS,
+        }
+    }
+}
+
+impl From<PutError> for DeliveryError {
+    fn from(error: PutError) -> Self {
+        let text = error.to_string();
+        match error {
+            PutError::Busy(_) => Self::Busy(text),
+            PutError::MessageTooLarge { .. }
+            | PutError::TopicTooLong(_)
+            | PutError::PropertiesTooLong(_) => Self::Unusable(text),
+            PutError::NotWritable(_)
+            | PutError::NotLeader
+            | PutError::TooManyLightQueues(_)
+            | PutError::WrongPosition { .. } => Self::Later(text),
+        }
+    }
+}
+
+/// The number of these records that fit into one batch, at least one.
+pub(super) fn batch_len(sizes: impl Iterator<Item = u32>) -> usize {
+    let mut bytes = 0;
+    let mut count = 0;
+    for size in sizes.take(BATCH_MESSAGES) {
+        bytes += size as usize;
+        if count > 0 && bytes > BATCH_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count
+}
+
+/// A message that will be stored.
+pub(super) struct DueMessage<'a> {
+    topic: &'a str,
+    queue_id: i32,
+    record: RecordView<'a>,
+    properties: Cow<'a, [u8]>,
+}
+
+impl<'a> DueMessage<'a> {
+    fn outgoing(&self) -> EscapeMessage<'a> {
+        let mut properties = self.properties.to_vec();
+        for name in DELAY_PROPERTIES {
+            remove_property(&mut properties, name);
+        }
+        EscapeMessage {
+            topic: self.topic,
+            queue_id: self.queue_id,
+            half: false,
+            record: self.record,
+            properties,
+        }
+    }
+
+    fn put<'b>(&'b self, queue: &'b Arc<ConsumeQueue>) -> PutMessage<'b> {
+        let record = &self.record;
+        let text = |name| {
+            record
+                .property(name)
+                .map(std::str::from_utf8)
+                .and_then(Result::ok)
+                .unwrap_or_default()
+        };
+        PutMessage {
+            queue,
+            flag: record.flag,
+            sys_flag: record.sys_flag,
+            born_timestamp: record.born_timestamp,
+            born_host: record.born_host,
+            store_host: record.store_host,
+            reconsume_times: record.reconsume_times,
+            prepared_transaction_offset: record.prepared_transaction_offset,
+            body: record.body,
+            properties: &self.properties,
+            tags_code: TagsCode::Hash(tags_code(record.property(property::TAGS))),
+            unique_key: text(property::UNIQ_KEY),
+            keys: text(property::KEYS),
+        }
+    }
+}
+
+/// Stores messages that are due in their real topics.
+pub struct DueMessageDeliverer {
+    store: Arc<MessageStore>,
+    topics: Arc<TopicConfigManager>,
+    stats: Arc<BrokerStatsManager>,
+    already_sent: Mutex<EscapedOffsets>,
+    /// End of the last segment whose deletion has waited for all messages of this delivery.
+    awaited_segment_end: AtomicU64,
+}
+
+/// Positions in the log of messages that another master has stored, while others of their batch
+/// have to be sent again.
+#[derive(Debug, Default)]
+struct EscapedOffsets(HashSet<i64>);
+
+impl EscapedOffsets {
+    /// The messages of a batch that must be sent, by their positions.
+    fn unsent(&self, batch: &[i64]) -> Vec<usize> {
+        let is_open = |at: &usize| !self.0.contains(&batch[*at]);
+        (0..batch.len()).filter(is_open).collect()
+    }
+
+    /// Notes the outcomes of these messages of the batch. Returns the first reason why one of them
+    /// was not stored. If there is none, the batch is complete and forgotten.
+    fn record_outcomes(
+        &mut self,
+        batch: &[i64],
+        open: &[usize],
+        outcomes: Vec<Result<(), String>>,
+    ) -> Result<(), String> {
+        let mut result = Ok(());
+        // A message without an outcome counts as not stored.
+        let none = || Err("no master answered".to_owned());
+        let outcomes = outcomes.into_iter().chain(std::iter::repeat_with(none));
+        for (at, outcome) in open.iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => {
+                    self.0.insert(batch[*at]);
+                }
+                Err(reason) if result.is_ok() => result = Err(reason),
+                Err(_) => {}
+            }
+        }
+        if result.is_ok() {
+            for position in batch {
+                self.0.remove(position);
+            }
+        }
+        result
+    }
+}
+
+impl DueMessageDeliverer {
+    pub fn new(
+        store: Arc<MessageStore>,
+        topics: Arc<TopicConfigManager>,
+        stats: Arc<BrokerStatsManager>,
+    ) -> Self {
+        Self {
+            store,
+            topics,
+            stats,
+            already_sent: Mutex::default(),
+            awaited_segment_end: AtomicU64::new(0),
+        }
+    }
+
+    /// Notes that the segment that ends here cannot be deleted while any delivery is held up.
+    pub(super) fn blocks_retention(&self, segment_end: u64) {
+        self.awaited_segment_end
+            .store(segment_end, Ordering::Relaxed);
+    }
+
+    /// On a full disk, a batch may use the whole reserve only if it helps to free the oldest
+    /// segment.
+    fn priority(&self, first: &DueMessage<'_>) -> AppendPriority {
+        let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
+        if first.record.physical_offset.unsigned_abs() < oldest_end
+            || self.awaited_segment_end.load(Ordering::Relaxed) == oldest_end
+        {
+            AppendPriority::Essential
+        } else {
+            AppendPriority::FollowUp
+        }
+    }
+
+    /// Prepares a record for its real topic and queue. None if it has none.
+    pub(super) fn restore<'a>(
+        record: RecordView<'a>,
+        properties: Cow<'a, [u8]>,
+    ) -> Option<DueMessage<'a>> {
+        let text = |name| {
+            record
+                .property(name)
+                .map(std::str::from_utf8)
+                .and_then(Result::ok)
+                .unwrap_or_default()
+        };
+        let topic = text(property::REAL_TOPIC);
+        let queue_id = text(property::REAL_QID).parse().unwrap_or(0).max(0);
+        // The topic's name is used for a directory, so it is checked again here.
+        // Upstream drops delayed half messages, too (`messageTimeup`).
+        if topic == TRANS_HALF_TOPIC || validate_name(topic).is_err() {
+            tracing::error!(topic, "a delayed message has no topic to go to; dropped");
+            return None;
+        }
+        Some(Self::message(topic, queue_id, record, properties))
+    }
+
+    /// Prepares a record for the given queue.
+    pub(super) fn message<'a>(
+        topic: &'a str,
+        queue_id: i32,
+        record: RecordView<'a>,
+        properties: Cow<'a, [u8]>,
+    ) -> DueMessage<'a> {
+        DueMessage {
+            topic,
+            queue_id,
+            record,
+            properties,
+        }
+    }
+
+    /// Delivers the messages. Returns the end of the last one in the log, or 0 if they are not in
+    /// this log.
+    pub(super) fn deliver(
+        &self,
+        messages: &[DueMessage<'_>],
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
+        match target {
+            DeliveryTarget::OwnLog => self.store(messages),
+            DeliveryTarget::OtherMasters(others) => self.send(messages, &**others).map(|()| 0),
+        }
+    }
+
+    /// Messages that were stored before one of their batch failed are not sent again.
+    fn send(
+        &self,
+        messages: &[DueMessage<'_>],
+        others: &dyn EscapeBridge,
+    ) -> Result<(), DeliveryError> {
+        let batch: Vec<i64> = messages.iter().map(|m| m.record.physical_offset).collect();
+        let mut already_sent = self.already_sent.lock();
+        let open = already_sent.unsent(&batch);
+        if open.is_empty() {
+            return Ok(());
+        }
+        let outgoing: Vec<_> = open.iter().map(|at| messages[*at].outgoing()).collect();
+        let outcomes = others.send(&outgoing);
+        let noted = already_sent.record_outcomes(&batch, &open, outcomes);
+        noted.map_err(DeliveryError::Later)
+    }
+
+    fn store(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
+        match self.append(messages) {
+            Err(DeliveryError::Unusable(_)) => {}
+            done => return done,
+        }
+        // One of the messages can never be stored. They are tried one by one, so that the others
+        // are delivered.
+        let mut end = 0;
+        for message in messages {
+            match self.append(std::slice::from_ref(message)) {
+                Ok(reached) => end = end.max(reached),
+                Err(DeliveryError::Unusable(reason)) => {
+                    tracing::error!(
+                        topic = message.topic,
+                        reason,
+                        "a delayed message cannot be stored; dropped"
+                    );
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(end)
+    }
+
+    fn append(&self, messages: &[DueMessage<'_>]) -> Result<u64, DeliveryError> {
+        if messages.is_empty() {
+            return Ok(0);
+        }
+        let queue = |message: &DueMessage<'_>| {
+            let topic = self.topics.get(message.topic);
+            let queue_id = topic.map_or(message.queue_id, |t| t.queue_now(message.queue_id));
+            self.store.queue(message.topic, queue_id)
+        };
+        let queues = messages
+            .iter()
+            .map(queue)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| DeliveryError::Later(error.to_string()))?;
+        let puts: Vec<PutMessage<'_>> = messages
+            .iter()
+            .zip(&queues)
+            .map(|(message, queue)| message.put(queue))
+            .collect();
+        let appended = self.store.append_with(self.priority(&messages[0]), &puts)?;
+        self.store.drive();
+        let stored: Vec<_> = messages.iter().zip(&appended.records).collect();
+        let of_same_topic =
+            |a: &(&DueMessage<'_>, _), b: &(&DueMessage<'_>, _)| a.0.topic == b.0.topic;
+        for stored in stored.chunk_by(of_same_topic) {
+            let topic = self.stats.topic(stored[0].0.topic);
+            let bytes = stored
+                .iter()
+                .map(|(_, record)| u64::from(record.size))
+                .sum();
+            self.stats.put(&topic, stored.len() as u64, bytes);
+        }
+        Ok(appended.end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_another_master_has_stored_is_not_sent_again() {
+        let mut sent = EscapedOffsets::default();
+        let batch = [10, 20, 30, 40];
+        assert_eq!(sent.unsent(&batch), [0, 1, 2, 3]);
+        let refused = || Err("busy".to_owned());
+        let outcomes = vec![Ok(()), refused(), Ok(())];
+        let noted = sent.record_outcomes(&batch, &[0, 1, 2, 3], outcomes);
+        assert_eq!(noted, refused(), "the fourth has no outcome");
+        // A batch of another delay level comes in between.
+        assert_eq!(sent.unsent(&[50]), [0]);
+        assert_eq!(sent.record_outcomes(&[50], &[0], vec![Ok(())]), Ok(()));
+        // The next attempt may read more messages.
+        let batch = [10, 20, 30, 40, 60];
+        assert_eq!(sent.unsent(&batch), [1, 3, 4]);
+        assert_eq!(
+            sent.record_outcomes(&batch, &[1, 3, 4], vec![Ok(()); 3]),
+            Ok(())
+        );
+        assert!(sent.0.is_empty(), "a complete batch is forgotten");
+    }
+}

@@ -1,0 +1,600 @@
+//! Delivers delayed messages: moves them from SCHEDULE_TOPIC_XXXX to their real topics when they
+//! are due.
+//!
+//! Each delay level is a queue whose messages are due in their order, so only the first message of
+//! each level has to be checked. One thread sleeps until the next one is due, or until a delayed
+//! message arrives. While messages are waiting, it also checks the clock once a second, because the
+//! clock may be changed.
+//!
+//! Only a master delivers, or a slave that acts for its master ([`DeliveryTarget`]).
+//!
+//! The offsets of delivered messages are stored in `config/delayOffset.json`, but only when the
+//! delivered messages are on disk and visible to consumers. So after a crash of the machine or the
+//! loss of a leader, a message may be delivered twice, but none is lost.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use protocol::body::{DataVersion, DelayOffsetSerializeWrapper};
+use protocol::message::RecordView;
+use store::{Clock, MessageArrival, MessageStore};
+
+use super::delivery::{
+    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessageDeliverer, batch_len,
+};
+use crate::config_file;
+use crate::config_file::ConfigFileWriter;
+use crate::metadata::offset::push_integer_map;
+use crate::metadata::topic::SCHEDULE_TOPIC;
+
+/// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
+/// be changed while the thread sleeps.
+const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
+/// Smaller differences are not corrected. A message may be slightly newer than the last reading of
+/// the clock.
+const SMALL_STEP_MS: i64 = 1_000;
+/// How long a stop waits until delivered messages are on disk. After that, the older offsets are
+/// kept.
+const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval in which a checkpoint that waits for the log is looked at.
+const CHECKPOINT_POLL_MS: i64 = 50;
+
+/// The delays of the levels, beginning with level 1.
+#[derive(Debug, Clone)]
+pub struct DelayLevels(Vec<Duration>);
+
+impl DelayLevels {
+    pub fn new(levels: Vec<Duration>) -> Self {
+        Self(levels)
+    }
+
+    pub fn max(&self) -> i32 {
+        i32::try_from(self.0.len()).unwrap_or(i32::MAX)
+    }
+
+    /// The level of a message with this DELAY; `None` if it is not delayed.
+    pub fn level(&self, delay: i32) -> Option<i32> {
+        (delay > 0 && !self.0.is_empty()).then(|| delay.min(self.max()))
+    }
+
+    /// The delay of a level in milliseconds. An unknown level counts as one second, as in upstream.
+    pub fn delay_ms(&self, level: i32) -> i64 {
+        let index = usize::try_from(level)
+            .ok()
+            .and_then(|level| level.checked_sub(1));
+        let delay = index
+            .and_then(|index| self.0.get(index))
+            .copied()
+            .unwrap_or(Duration::from_secs(1));
+        millis(delay)
+    }
+}
+
+fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// The queue of a level in [`SCHEDULE_TOPIC`].
+pub fn queue_of_level(level: i32) -> i32 {
+    level - 1
+}
+
+type DelayOffsets = BTreeMap<i32, i64>;
+
+/// The messages of a delay level that are not delivered yet.
+pub struct DelayLevelBacklog {
+    pub level: i32,
+    /// The queue offset of the first one.
+    pub next: i64,
+    pub messages: i64,
+}
+
+pub struct ScheduleMessageService {
+    store: Arc<MessageStore>,
+    clock: Arc<dyn Clock>,
+    delivery: DueMessageDeliverer,
+    saver: Arc<ConfigFileWriter>,
+    path: PathBuf,
+    persist_interval: Duration,
+    levels: DelayLevels,
+    delivered: Mutex<ScheduleProgress>,
+    signal: Mutex<ScheduleSignal>,
+    changed: Condvar,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Debug, Default)]
+struct ScheduleProgress {
+    offsets: DelayOffsets,
+    /// The offsets up to which delivered messages are visible to consumers. In a dledger group the
+    /// others may still be lost.
+    readable: DelayOffsets,
+    /// Delivered messages that are not visible yet: end in the log, level, offset.
+    unconfirmed: VecDeque<(u64, i32, i64)>,
+    /// Incremented when the offsets are replaced. A delivery that began before must not change
+    /// them.
+    era: u64,
+    version: DataVersion,
+    /// End of the last delivered message in the log.
+    end: u64,
+    dirty: bool,
+    /// Content for the file, which is saved once the log is on disk up to this position. It is
+    /// fixed beforehand, because under steady traffic the newest delivery is never on disk.
+    checkpoint: Option<(u64, String)>,
+}
+
+#[derive(Debug, Default)]
+struct ScheduleSignal {
+    arrived: bool,
+    stopped: bool,
+}
+
+/// The next step for a level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ScheduleStep {
+    /// No message is waiting.
+    Idle,
+    /// The first message is due at this time, or the level may be tried again then.
+    At(i64),
+    /// A batch was delivered, and there may be more.
+    Again,
+}
+
+/// A level has messages that are due later than its whole delay from now. So the clock was set back
+/// after they were sent. It is unknown how long they still have to wait, but it is at most the
+/// delay.
+#[derive(Debug, Clone, Copy)]
+struct ClockRollback {
+    /// Messages from this offset on were sent after the change of the clock.
+    before: i64,
+    /// Latest time, on the monotonic clock, at which the messages before are due.
+    due: Duration,
+}
+
+impl ScheduleMessageService {
+    pub fn load(
+        path: PathBuf,
+        levels: DelayLevels,
+        store: Arc<MessageStore>,
+        clock: Arc<dyn Clock>,
+        delivery: DueMessageDeliverer,
+        saver: Arc<ConfigFileWriter>,
+        persist_interval_ms: i64,
+    ) -> Result<Self, config_file::ConfigFileError> {
+        let wrapper: DelayOffsetSerializeWrapper = config_file::read(&path)?.unwrap_or_default();
+        Ok(Self {
+            delivery,
+            store,
+            clock,
+            saver,
+            path,
+            persist_interval: Duration::from_millis(persist_interval_ms.unsigned_abs()),
+            levels,
+            delivered: Mutex::new(ScheduleProgress {
+                readable: wrapper.offset_table.clone(),
+                offsets: wrapper.offset_table,
+                version: wrapper.data_version.unwrap_or_default(),
+                ..ScheduleProgress::default()
+            }),
+            signal: Mutex::default(),
+            changed: Condvar::new(),
+            thread: Mutex::new(None),
+        })
+    }
+
+    /// Moves offsets that are outside of their queues back into them. This happens if the log was
+    /// removed, cut or replaced, or if the table came from another broker. Call this before a
+    /// master accepts its first message; otherwise that message could count as delivered.
+    pub fn correct_offsets(&self) {
+        let (offsets, era) = {
+            let delivered = self.delivered.lock();
+            (delivered.offsets.clone(), delivered.era)
+        };
+        for (level, offset) in offsets {
+            let queue = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level));
+            let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
+            self.correct(level, offset, (min, end), era);
+        }
+    }
+
+    /// Returns the offset in the queue at which delivery continues.
+    fn correct(&self, level: i32, offset: i64, (min, end): (i64, i64), era: u64) -> i64 {
+        let corrected = offset.min(end).max(min);
+        if corrected != offset {
+            tracing::warn!(
+                level,
+                offset,
+                corrected,
+                "corrected the offset of a delay level, which was outside of its queue"
+            );
+            self.advance(level, corrected, 0, era);
+        }
+        corrected
+    }
+
+    /// Starts the delivery. Call [`Self::stop`] when another broker becomes responsible.
+    pub fn start(self: &Arc<Self>, target: DeliveryTarget) -> std::io::Result<()> {
+        let mut thread = self.thread.lock();
+        if thread.is_none() {
+            *self.signal.lock() = ScheduleSignal::default();
+            let service = Arc::clone(self);
+            *thread = Some(
+                std::thread::Builder::new()
+                    .name("delay-levels".to_owned())
+                    .spawn(move || service.run(&target))?,
+            );
+        }
+        Ok(())
+    }
+
+    /// Stops the delivery and saves the offsets.
+    pub fn stop(&self) {
+        self.signal.lock().stopped = true;
+        self.changed.notify_all();
+        if let Some(thread) = self.thread.lock().take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the thread of the delay levels panicked");
+        }
+        let end = self.delivered.lock().end;
+        if self.store.flushed() >= end || self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
+            self.take_checkpoint();
+            self.save_checkpoint();
+        }
+    }
+
+    /// Call this with each batch of new messages. It wakes the thread if one of them is delayed.
+    pub fn on_messages_arrived(&self, arrivals: &[MessageArrival]) {
+        if arrivals
+            .iter()
+            .any(|arrival| arrival.queue.topic() == SCHEDULE_TOPIC)
+        {
+            self.signal.lock().arrived = true;
+            self.changed.notify_all();
+        }
+    }
+
+    /// Whether this part of the log contains a message that is still to be delivered.
+    pub fn has_pending_in(&self, log: &Range<u64>) -> bool {
+        let readable = self.delivered.lock().readable.clone();
+        (1..=self.levels.max()).any(|level| {
+            let offset = readable.get(&level).copied().unwrap_or(0);
+            let queue_id = queue_of_level(level);
+            let next = self
+                .store
+                .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, 1);
+            next.first()
+                .is_some_and(|(position, ..)| log.contains(&position.unsigned_abs()))
+        })
+    }
+
+    pub fn levels(&self) -> &DelayLevels {
+        &self.levels
+    }
+
+    /// The response to GET_ALL_DELAY_OFFSET (45), and the content of the file.
+    pub fn encode_for_slaves(&self) -> String {
+        let mut delivered = self.delivered.lock();
+        delivered.mark_visible(self.store.confirm_offset());
+        delivered.encode()
+    }
+
+    /// Replaces the table by the master's (45).
+    pub fn sync_from_master(&self, wrapper: DelayOffsetSerializeWrapper) {
+        let mut delivered = self.delivered.lock();
+        if delivered.offsets == wrapper.offset_table {
+            return;
+        }
+        delivered.readable.clone_from(&wrapper.offset_table);
+        delivered.replaced();
+        delivered.offsets = wrapper.offset_table;
+        delivered.version = wrapper.data_version.unwrap_or_default();
+        self.saver.save(self.path.clone(), delivered.encode());
+    }
+
+    /// Copies offsets back from a slave (45). The higher offset is kept.
+    pub fn recover_from_slave(&self, wrapper: DelayOffsetSerializeWrapper) {
+        let mut delivered = self.delivered.lock();
+        for (level, told) in wrapper.offset_table {
+            let own = delivered.offsets.entry(level).or_insert(told);
+            *own = (*own).max(told);
+        }
+        delivered.readable = delivered.offsets.clone();
+        delivered.checkpoint = None;
+        if let Some(version) = wrapper.data_version
+            && version.counter > delivered.version.counter
+        {
+            delivered.version = version;
+        }
+        self.saver.save(self.path.clone(), delivered.encode());
+    }
+
+    /// `(level, delivered offset, highest offset)` of every level that was ever used, for the
+    /// runtime information.
+    pub fn progress(&self) -> Vec<(i32, i64, i64)> {
+        let offsets = self.delivered.lock().offsets.clone();
+        let max = |level| self.store.max_offset(SCHEDULE_TOPIC, queue_of_level(level));
+        offsets
+            .into_iter()
+            .map(|(level, offset)| (level, offset, max(level)))
+            .collect()
+    }
+
+    /// What each level that was ever used has not delivered yet. A level that has delivered nothing
+    /// begins with its first message.
+    pub fn waiting(&self) -> Vec<DelayLevelBacklog> {
+        let offsets = self.delivered.lock().offsets.clone();
+        let of_level = |level: i32| {
+            let queue_id = queue_of_level(level);
+            let end = self.store.max_offset(SCHEDULE_TOPIC, queue_id);
+            let begin = self.store.min_offset(SCHEDULE_TOPIC, queue_id);
+            let next = offsets.get(&level).copied().unwrap_or(0).max(begin);
+            (end > 0).then(|| DelayLevelBacklog {
+                level,
+                next,
+                messages: (end - next).max(0),
+            })
+        };
+        (1..=self.levels.max()).filter_map(of_level).collect()
+    }
+
+    fn take_checkpoint(&self) {
+        let mut delivered = self.delivered.lock();
+        if delivered.dirty {
+            delivered.mark_visible(self.store.confirm_offset());
+            delivered.dirty = !delivered.unconfirmed.is_empty();
+            delivered.version.next_version(self.clock.now_ms());
+            delivered.checkpoint = Some((delivered.end, delivered.encode()));
+        }
+    }
+
+    /// Saves the checkpoint if its deliveries are on disk. Returns whether it still waits for that.
+    fn save_checkpoint(&self) -> bool {
+        let checkpoint = &mut self.delivered.lock().checkpoint;
+        if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed()) {
+            self.saver.save(self.path.clone(), text);
+        }
+        checkpoint.is_some()
+    }
+
+    /// Goes back to the visible offsets, because messages behind them may be lost with the leader.
+    /// They are delivered again.
+    pub fn roll_back(&self) {
+        let mut delivered = self.delivered.lock();
+        delivered.mark_visible(self.store.confirm_offset());
+        delivered.offsets = delivered.readable.clone();
+        delivered.replaced();
+        delivered.dirty = true;
+    }
+
+    fn run(&self, target: &DeliveryTarget) {
+        tracing::debug!(levels = self.levels.max(), "delivering delayed messages");
+        // While the clock is in a level's range, its first message is not due, or the level pauses
+        // after a failure.
+        let mut resting: BTreeMap<i32, Range<i64>> = BTreeMap::new();
+        let mut set_back: BTreeMap<i32, ClockRollback> = BTreeMap::new();
+        let mut persist_at = self.clock.monotonic() + self.persist_interval;
+        loop {
+            let now = self.clock.now_ms();
+            let mut again = false;
+            for level in 1..=self.levels.max() {
+                if resting
+                    .get(&level)
+                    .is_some_and(|range| range.contains(&now))
+                {
+                    continue;
+                }
+                resting.remove(&level);
+                match self.deliver_level(level, now, &mut set_back, target) {
+                    Ok(ScheduleStep::Idle) => {}
+                    Ok(ScheduleStep::At(at)) => {
+                        resting.insert(level, now..at);
+                    }
+                    Ok(ScheduleStep::Again) => again = true,
+                    Err(failure) => {
+                        tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
+                        resting.insert(level, now..now + failure.retry_delay_ms());
+                    }
+                }
+            }
+            let monotonic = self.clock.monotonic();
+            if monotonic >= persist_at && self.delivered.lock().checkpoint.is_none() {
+                self.take_checkpoint();
+                persist_at = monotonic + self.persist_interval;
+            }
+            let save_at = if self.save_checkpoint() {
+                self.store.request_flush();
+                Some(now + CHECKPOINT_POLL_MS)
+            } else {
+                let is_dirty = self.delivered.lock().dirty;
+                is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic)))
+            };
+            let next = resting.values().map(|range| range.end).chain(save_at).min();
+            if self.wait(again, next) {
+                return;
+            }
+        }
+    }
+
+    /// Sleeps until `next`, until a delayed message arrives, or until the stop. Returns true for
+    /// the stop.
+    fn wait(&self, again: bool, next: Option<i64>) -> bool {
+        let mut signal = self.signal.lock();
+        while !again && !signal.arrived && !signal.stopped {
+            match next.map(|next| next - self.clock.now_ms()) {
+                Some(rest) if rest <= 0 => break,
+                Some(rest) => {
+                    let rest =
+                        Duration::from_millis(rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs());
+                    if self.changed.wait_for(&mut signal, rest).timed_out() {
+                        break;
+                    }
+                }
+                None => self.changed.wait(&mut signal),
+            }
+        }
+        signal.arrived = false;
+        signal.stopped
+    }
+
+    /// Delivers the due messages of a level, at most one batch.
+    fn deliver_level(
+        &self,
+        level: i32,
+        now: i64,
+        set_back: &mut BTreeMap<i32, ClockRollback>,
+        target: &DeliveryTarget,
+    ) -> Result<ScheduleStep, DeliveryError> {
+        let queue_id = queue_of_level(level);
+        let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_id) else {
+            return Ok(ScheduleStep::Idle);
+        };
+        let (mut offset, era) = {
+            let delivered = self.delivered.lock();
+            let offset = delivered.offsets.get(&level).copied().unwrap_or(0);
+            (offset, delivered.era)
+        };
+        // Retention moves the lowest offset. Everything else was corrected before the first message
+        // arrived.
+        let range = (queue.min_offset(), queue.max_offset());
+        offset = self.correct(level, offset, range, era);
+        let units =
+            self.store
+                .query_consume_queue(SCHEDULE_TOPIC, queue_id, offset, BATCH_MESSAGES);
+        let mut due: Vec<(u64, u32)> = Vec::new();
+        let mut next = if units.is_empty() {
+            ScheduleStep::Idle
+        } else {
+            ScheduleStep::Again
+        };
+        for (at, (phy_offset, size, due_at)) in (offset..).zip(units) {
+            let due_at =
+                self.correct_deliver_timestamp(level, (at, range.1), due_at, now, set_back);
+            if due_at > now {
+                next = ScheduleStep::At(due_at);
+                break;
+            }
+            let place = (phy_offset.unsigned_abs(), size.unsigned_abs());
+            if !self.store.is_visible(place.0, place.1) {
+                // It is in its queue, but not visible yet. Its arrival will wake this thread.
+                next = ScheduleStep::Idle;
+                break;
+            }
+            due.push(place);
+        }
+        if due.is_empty() {
+            return Ok(next);
+        }
+        let fit = batch_len(due.iter().map(|(_, size)| *size));
+        if fit < due.len() {
+            due.truncate(fit);
+            next = ScheduleStep::Again;
+        }
+        let count = i64::try_from(due.len()).unwrap_or(0);
+        let end = self.deliver(&due, target)?;
+        self.advance(level, offset + count, end, era);
+        Ok(if matches!(next, ScheduleStep::At(_)) {
+            next
+        } else {
+            ScheduleStep::Again
+        })
+    }
+
+    /// If a message is due later than its whole delay from now, the clock was set back. Upstream's
+    /// `correctDeliverTimestamp` delivers such a message at once, which may be hours early. Here it
+    /// waits for at most one more delay. `at`: the message's offset and the end of the queue.
+    fn correct_deliver_timestamp(
+        &self,
+        level: i32,
+        (at, max): (i64, i64),
+        due_at: i64,
+        now: i64,
+        set_back: &mut BTreeMap<i32, ClockRollback>,
+    ) -> i64 {
+        let monotonic = self.clock.monotonic();
+        let delay = self.levels.delay_ms(level);
+        let known = set_back.get(&level).copied().filter(|s| at < s.before);
+        if known.is_none() && due_at <= now + delay + SMALL_STEP_MS {
+            return due_at;
+        }
+        let known = known.unwrap_or(ClockRollback {
+            before: max,
+            due: monotonic + Duration::from_millis(delay.unsigned_abs()),
+        });
+        set_back.insert(level, known);
+        due_at.min(now + millis(known.due.saturating_sub(monotonic)))
+    }
+
+    /// Delivers the messages to their real topics. Returns the end of the last one.
+    fn deliver(
+        &self,
+        places: &[(u64, u32)],
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
+        let mut bytes = Vec::new();
+        let records = self.store.read_records(places, &mut bytes);
+        let mut due = Vec::with_capacity(records.len());
+        for (record, (position, _)) in records.into_iter().zip(places) {
+            let Some(record) = record else {
+                tracing::warn!(position, "a delayed message is no longer in the log");
+                continue;
+            };
+            match RecordView::parse(&bytes[record]) {
+                Ok(record) => due.extend(DueMessageDeliverer::restore(
+                    record,
+                    record.properties.into(),
+                )),
+                Err(error) => {
+                    tracing::error!(%error, "a delayed message cannot be read; dropped");
+                }
+            }
+        }
+        self.delivery.deliver(&due, target)
+    }
+
+    fn advance(&self, level: i32, offset: i64, end: u64, era: u64) {
+        let mut delivered = self.delivered.lock();
+        if delivered.era != era {
+            return;
+        }
+        delivered.unconfirmed.push_back((end, level, offset));
+        delivered.mark_visible(self.store.confirm_offset());
+        delivered.offsets.insert(level, offset);
+        delivered.end = delivered.end.max(end);
+        delivered.dirty = true;
+    }
+}
+
+impl ScheduleProgress {
+    /// Notes that everything up to this position is visible.
+    fn mark_visible(&mut self, confirm: u64) {
+        while let Some(&(end, level, offset)) = self.unconfirmed.front()
+            && end <= confirm
+        {
+            self.readable.insert(level, offset);
+            self.unconfirmed.pop_front();
+        }
+    }
+
+    fn replaced(&mut self) {
+        self.unconfirmed.clear();
+        self.checkpoint = None;
+        self.end = 0;
+        self.era += 1;
+    }
+
+    /// The offsets up to which all delivered messages are visible. So a slave that copies these
+    /// offsets and the log never skips a message that it does not have.
+    fn encode(&self) -> String {
+        let version = serde_json::to_string(&self.version).unwrap_or_else(|_| "{}".to_owned());
+        let mut out = format!("{{\"dataVersion\":{version},\"offsetTable\":");
+        push_integer_map(&mut out, &self.readable);
+        out.push('}');
+        out
+    }
+}

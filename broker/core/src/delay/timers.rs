@@ -1,0 +1,1212 @@
+//! Delivers timer messages: messages with a delivery time of their own, which 5.x clients set with
+//! `TIMER_DELIVER_MS`, `TIMER_DELAY_SEC` or `TIMER_DELAY_MS`. They wait in the timer topic.
+//!
+//! On every member of a group one thread reads the timer topic into the [`TimerIndex`]. On the
+//! master it also delivers: it sleeps until the next message is due, or until a timer message
+//! arrives. A slave asks its master for its progress (request 60), and continues from there when it
+//! becomes master, or when it acts for its master ([`DeliveryTarget`]).
+//!
+//! Progress is stored only when the delivered messages are visible and on disk, so none is lost.
+//! After `kill -9`, a power cut or a change of the master, messages that were delivered since the
+//! last stored progress are delivered again.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use protocol::body::DataVersion;
+use protocol::message::{
+    RecordView, find_property, java_string_hash, property, remove_property, set_property,
+};
+use store::{
+    AppendPriority, Clock, LastShutdown, MessageArrival, MessageStore, TIMER_DEL_UNIQKEY,
+    TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerHandOver,
+    TimerIndex, TimerProgress, TimerProgressFiles, TimerRecordKind, TimerUnit, UpstreamTimerFiles,
+    timer_dir,
+};
+
+use super::delivery::{
+    BATCH_MESSAGES, DeliveryError, DeliveryTarget, DueMessage, DueMessageDeliverer, batch_len,
+};
+
+/// Interval in which the clock is checked. The wall clock decides when a message is due, and it may
+/// be changed while the thread sleeps.
+const CLOCK_CHECK_INTERVAL_MS: i64 = 1_000;
+/// If the clock is set back by less than this, nothing has to be corrected.
+const SMALL_STEP_MS: i64 = 2_000;
+/// Interval in which progress is synced to disk while it changes.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a stop waits until delivered messages are on disk. After that, the older progress is
+/// kept.
+const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Properties of a delivered message: when it was stored in the timer topic, and when it was
+/// delivered.
+const TIMER_ENQUEUE_MS: &str = "TIMER_ENQUEUE_MS";
+const TIMER_DEQUEUE_MS: &str = "TIMER_DEQUEUE_MS";
+
+/// The settings of timer messages. The names of the keys are those of `broker.conf`.
+#[derive(Debug, Clone, Copy)]
+pub struct TimerSettings {
+    /// `timerWheelEnable`.
+    pub enabled: bool,
+    /// `timerPrecisionMs`.
+    pub precision_ms: i64,
+    /// `timerRollWindowSlot`.
+    pub roll_window_slots: i64,
+    /// `mappedFileSizeTimerLog`.
+    pub log_file_size: u64,
+}
+
+/// See the description of this module.
+pub struct TimerMessageService {
+    root: PathBuf,
+    store: Arc<MessageStore>,
+    clock: Arc<dyn Clock>,
+    delivery: DueMessageDeliverer,
+    settings: TimerSettings,
+    index: Mutex<Option<TimerIndex>>,
+    /// The progress that is visible to consumers: the response to request 60.
+    progress: Mutex<TimerProgress>,
+    signal: Mutex<TimerSignal>,
+    changed: Condvar,
+    /// Locked while a batch is delivered.
+    delivering: Mutex<()>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct TimerSignal {
+    /// A field below was changed, or a timer message arrived.
+    woken: bool,
+    stopped: bool,
+    /// Where this broker delivers to; None if another one delivers.
+    target: Option<DeliveryTarget>,
+    /// Delivered messages that are not visible yet may have been lost.
+    in_doubt: bool,
+    /// The progress of another member of the group.
+    heard: Option<PeerTimerProgress>,
+    /// A part of the log that should be deleted but contains waiting messages.
+    expiring: Option<Range<u64>>,
+    /// Where the timer topic and the log ended before this master accepted its first message.
+    begins_at: Option<TimerTopicEnd>,
+}
+
+/// The end of the timer topic and of the log.
+#[derive(Debug, Clone, Copy)]
+struct TimerTopicEnd {
+    queue_offset: i64,
+    phy_offset: u64,
+}
+
+/// The progress of another member of the group, from its response to request 60.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerTimerProgress {
+    pub progress: TimerProgress,
+    /// Position in the log. The progress may be used only when the local log reaches it: otherwise
+    /// messages that count as delivered could be lost together with the other member.
+    pub end: u64,
+    /// Whether the member is the master. A starting master also asks its slaves, and uses their
+    /// progress only if it is ahead of its own.
+    pub from_master: bool,
+}
+
+impl PeerTimerProgress {
+    /// Our brokers append their exact progress to upstream's fields. `end` is used for other
+    /// brokers.
+    pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
+        let own = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
+        if let Some((progress, end)) = own.split_last_chunk::<8>()
+            && progress.len() == TimerProgress::LEN
+        {
+            return Some(Self {
+                progress: TimerProgress::decode(progress)?,
+                end: u64::from_be_bytes(*end),
+                from_master,
+            });
+        }
+        let checkpoint = TimerCheckpoint::decode(response)?;
+        let progress = TimerProgress {
+            read_time_ms: checkpoint.read_time_ms,
+            delivered_below: 0,
+            queue_offset: checkpoint.queue_offset,
+        };
+        Some(Self {
+            progress,
+            end,
+            from_master,
+        })
+    }
+
+    fn is_behind(&self, other: &TimerProgress) -> bool {
+        let place = |one: &TimerProgress| (one.read_time_ms, one.delivered_below);
+        !self.from_master && place(&self.progress) <= place(other)
+    }
+}
+
+/// The next step of the thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TimerStep {
+    Idle,
+    At(i64),
+    Again,
+}
+
+impl TimerMessageService {
+    pub fn new(
+        root: PathBuf,
+        settings: TimerSettings,
+        store: Arc<MessageStore>,
+        clock: Arc<dyn Clock>,
+        delivery: DueMessageDeliverer,
+    ) -> Self {
+        Self {
+            root,
+            delivery,
+            store,
+            clock,
+            settings,
+            index: Mutex::new(None),
+            progress: Mutex::default(),
+            signal: Mutex::default(),
+            changed: Condvar::new(),
+            delivering: Mutex::new(()),
+            thread: Mutex::new(None),
+        }
+    }
+
+    pub fn settings(&self) -> &TimerSettings {
+        &self.settings
+    }
+
+    /// Starts the thread. It is needed on masters and slaves.
+    pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
+        let mut thread = self.thread.lock();
+        if thread.is_none() && self.settings.enabled {
+            let service = Arc::clone(self);
+            let builder = std::thread::Builder::new().name("timers".to_owned());
+            *thread = Some(builder.spawn(move || service.run())?);
+        }
+        Ok(())
+    }
+
+    /// Moves progress that is beyond the end of the timer topic back to that end. This happens if
+    /// the log was removed or cut, or if the progress came from another broker. Call this before a
+    /// master accepts its first message; otherwise that message could count as delivered.
+    pub fn correct_offset(&self) {
+        let queue = self.store.find_queue(TIMER_TOPIC, 0);
+        let end = TimerTopicEnd {
+            queue_offset: queue.map_or(0, |queue| queue.end_offset()),
+            phy_offset: self.store.appended(),
+        };
+        self.wake(|signal| signal.begins_at = Some(end));
+    }
+
+    /// Begins the delivery.
+    pub fn deliver_to(&self, target: DeliveryTarget) {
+        self.wake(|signal| signal.target = Some(target));
+    }
+
+    /// Ends the delivery. When it returns, nothing more will be delivered.
+    pub fn end_delivery(&self) {
+        self.wake(|signal| signal.target = None);
+        drop(self.delivering.lock());
+    }
+
+    fn wake(&self, tell: impl FnOnce(&mut TimerSignal)) {
+        let mut signal = self.signal.lock();
+        tell(&mut signal);
+        signal.woken = true;
+        drop(signal);
+        self.changed.notify_all();
+    }
+
+    /// Ends the thread, and stores the progress, also in the files for Apache's broker.
+    pub fn stop(&self) {
+        self.wake(|signal| signal.stopped = true);
+        if let Some(thread) = self.thread.lock().take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the thread of the timer messages panicked");
+        }
+    }
+
+    /// Must be called with each batch of new records. Wakes the thread if one of them is a timer
+    /// message.
+    pub fn on_messages_arrived(&self, arrivals: &[MessageArrival]) {
+        if arrivals.iter().any(|one| one.queue.topic() == TIMER_TOPIC) {
+            self.wake(|_| {});
+        }
+    }
+
+    /// Uses the progress of another member, unless this broker delivers itself.
+    pub fn apply_peer_progress(&self, heard: PeerTimerProgress) {
+        self.wake(|signal| match signal.heard {
+            Some(known) if heard.is_behind(&known.progress) => {}
+            _ => signal.heard = Some(heard),
+        });
+    }
+
+    /// Must be called if the newest records may be lost together with a leader. Messages that are
+    /// not visible yet will be delivered again.
+    pub fn roll_back(&self) {
+        self.wake(|signal| signal.in_doubt = true);
+    }
+
+    /// Whether no timer message waits in this part of the log. If one does, the master copies it to
+    /// the end of the log.
+    pub fn can_release(&self, log: Range<u64>) -> bool {
+        if !self.settings.enabled {
+            return true;
+        }
+        let progress = *self.progress.lock();
+        let unread = self
+            .store
+            .query_consume_queue(TIMER_TOPIC, 0, progress.queue_offset, 1);
+        let unread = unread
+            .first()
+            .is_some_and(|(at, ..)| log.contains(&at.unsigned_abs()));
+        let index = self.index.lock();
+        let waiting = match &*index {
+            Some(index) => index.only_in(progress.read_time_ms, log.clone()),
+            // The index is not open yet.
+            None => return self.store.max_offset(TIMER_TOPIC, 0) == 0,
+        };
+        drop(index);
+        let free = match waiting {
+            Ok(waiting) => waiting
+                .iter()
+                .all(|unit| progress.is_delivered(unit.due_ms, unit.phy_offset)),
+            Err(error) => {
+                tracing::error!(%error, "the timer index cannot be read");
+                false
+            }
+        };
+        if free && !unread {
+            return true;
+        }
+        // Copies are made only between two slots.
+        self.delivery.blocks_retention(log.end);
+        self.wake(|signal| signal.expiring = Some(log));
+        false
+    }
+
+    /// The response to request 60. The part behind the checkpoint is for our own brokers.
+    pub fn encode_for_slaves(&self) -> Option<Vec<u8>> {
+        if !self.settings.enabled {
+            return None;
+        }
+        let progress = *self.progress.lock();
+        let checkpoint = TimerCheckpoint {
+            read_time_ms: progress.read_time_ms,
+            queue_offset: progress.queue_offset,
+            master_queue_offset: progress.queue_offset,
+            // A returning master of Apache's takes the progress with the highest counter.
+            counter: progress.read_time_ms,
+            ..TimerCheckpoint::default()
+        };
+        let mut bytes = checkpoint.encode().to_vec();
+        bytes.extend(progress.encode());
+        // All messages that count as delivered lie below this position.
+        bytes.extend(self.store.confirm_offset().to_be_bytes());
+        Some(bytes)
+    }
+
+    /// How far the delivery is behind: the seconds since the first waiting message was due, and the
+    /// number of records in the timer topic that were not read yet.
+    pub fn delivery_lag(&self) -> (i64, i64) {
+        let due = self.index.lock().as_mut().and_then(|index| index.next());
+        let late = due.map_or(0, |due| {
+            self.clock.now_ms() - due - self.settings.precision_ms
+        });
+        let unread = self.store.max_offset(TIMER_TOPIC, 0) - self.progress.lock().queue_offset;
+        (late.max(0) / 1000, unread.max(0))
+    }
+
+    /// The number of messages that are not delivered yet. `None` while the index is not open.
+    pub fn undelivered(&self) -> Option<i64> {
+        let index = self.index.lock();
+        let indexed = match &*index {
+            Some(index) => index.waiting().into_values().sum(),
+            None if self.settings.enabled => return None,
+            None => 0,
+        };
+        drop(index);
+        Some(indexed + self.delivery_lag().1)
+    }
+
+    /// The number of waiting messages of each of these topics that has any. The index contains only
+    /// the hashes of the topics. `None` while the index is not open.
+    pub fn waiting<'a>(
+        &self,
+        topics: impl Iterator<Item = &'a str>,
+    ) -> Option<Vec<(&'a str, i64)>> {
+        let index = self.index.lock();
+        let waiting = index.as_ref()?.waiting();
+        drop(index);
+        let count = |topic| waiting.get(&java_string_hash(topic)).copied();
+        let counts = topics.filter_map(|topic| Some((topic, count(topic)?)));
+        Some(counts.filter(|(_, count)| *count > 0).collect())
+    }
+
+    /// The response to request 61.
+    pub fn encode_metrics<'a>(&self, topics: impl Iterator<Item = &'a str>) -> Option<String> {
+        let waiting = self.waiting(topics)?;
+        let now = self.clock.now_ms();
+        let mut version = DataVersion::default();
+        version.next_version(now);
+        let counts: BTreeMap<&str, serde_json::Value> = waiting
+            .into_iter()
+            .map(|(topic, count)| {
+                (
+                    topic,
+                    serde_json::json!({ "count": count, "timeStamp": now }),
+                )
+            })
+            .collect();
+        let all = serde_json::json!({ "dataVersion": version, "timingCount": counts });
+        Some(all.to_string())
+    }
+
+    fn run(&self) {
+        let mut work = loop {
+            match self.open() {
+                Ok(work) => break work,
+                Err(error) => {
+                    tracing::error!(%error, "the timer index cannot be opened, so no timer message is delivered; will try again");
+                    if self.back_off(&DeliveryError::Later(String::new())) {
+                        return;
+                    }
+                }
+            }
+        };
+        loop {
+            let stopped = match self.run_once(&mut work) {
+                Ok(next) => self.wait(next),
+                Err(failure) => {
+                    if !matches!(failure, DeliveryError::Busy(_)) {
+                        tracing::warn!(%failure, "cannot deliver timer messages; will try again");
+                    }
+                    self.back_off(&failure)
+                }
+            };
+            if stopped {
+                break;
+            }
+        }
+        if let Err(error) = self.close(work) {
+            tracing::error!(%error, "the progress of timer messages could not be saved: some may be delivered again");
+        }
+    }
+
+    /// Sleeps until the given time or until it is woken. Returns whether the thread must end.
+    fn wait(&self, next: TimerStep) -> bool {
+        let mut signal = self.signal.lock();
+        while next != TimerStep::Again && !signal.woken {
+            match next {
+                TimerStep::At(at) => match at - self.clock.now_ms() {
+                    rest if rest <= 0 => break,
+                    rest => {
+                        let rest = rest.min(CLOCK_CHECK_INTERVAL_MS).unsigned_abs();
+                        self.changed
+                            .wait_for(&mut signal, Duration::from_millis(rest));
+                    }
+                },
+                TimerStep::Idle | TimerStep::Again => self.changed.wait(&mut signal),
+            }
+        }
+        signal.woken = false;
+        signal.stopped
+    }
+
+    /// Pauses after a failure, even if messages arrive. Returns whether the thread must end.
+    fn back_off(&self, failure: &DeliveryError) -> bool {
+        let until = Instant::now() + Duration::from_millis(failure.retry_delay_ms().unsigned_abs());
+        let mut signal = self.signal.lock();
+        while !signal.stopped && !self.changed.wait_until(&mut signal, until).timed_out() {}
+        signal.stopped
+    }
+
+    fn record(&self, phy_offset: u64) -> Option<TimerUnit> {
+        let record = self.store.record_at(phy_offset)?;
+        TimerUnit::from_record(&record).map(|(unit, _)| unit)
+    }
+
+    /// Continues where this broker or Apache's broker stopped.
+    fn open(&self) -> std::io::Result<TimerWorkerState> {
+        let power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
+        let upstream = UpstreamTimerFiles::new(&self.root);
+        let checkpoint = upstream.checkpoint()?;
+        let dir = timer_dir(&self.root);
+        let (mut files, known) = TimerProgressFiles::open(&dir, power_lost, checkpoint.as_ref())?;
+        let (index, progress) = match (known, checkpoint) {
+            (Some(known), _) => (TimerIndex::open(dir, known.read_time_ms)?, known),
+            (None, checkpoint) => {
+                let mut index = TimerIndex::open(dir, i64::MIN)?;
+                index.clear()?;
+                let checkpoint = checkpoint.unwrap_or_default();
+                let of_record = |phy_offset, _| self.record(phy_offset);
+                let (units, read_time_ms) = upstream.read(checkpoint.read_time_ms, &of_record)?;
+                index.add(&units)?;
+                index.sync()?;
+                if !units.is_empty() {
+                    tracing::info!(
+                        messages = units.len(),
+                        "timer messages of upstream are taken over"
+                    );
+                }
+                // Upstream's `TimerMessageStore.recover` uses the lower of the two offsets, too.
+                let queue_offset = match checkpoint.master_queue_offset {
+                    0 => checkpoint.queue_offset,
+                    masters => checkpoint.queue_offset.min(masters),
+                };
+                let progress = TimerProgress {
+                    read_time_ms,
+                    delivered_below: 0,
+                    queue_offset,
+                };
+                files.sync(&progress)?;
+                files.save(&progress)?;
+                (index, progress)
+            }
+        };
+        *self.index.lock() = Some(index);
+        *self.progress.lock() = progress;
+        Ok(TimerWorkerState {
+            files,
+            upstream,
+            progress,
+            end: 0,
+            cursor: progress.queue_offset,
+            last: None,
+            slot: None,
+            unsettled: VecDeque::new(),
+            settled: (0, progress),
+            noted: progress,
+            checkpoint: None,
+            synced: progress,
+            synced_at: self.clock.monotonic(),
+            heard: TimerProgress::default(),
+            unproven: None,
+            target: None,
+            to_copy: VecDeque::new(),
+            copied_until: 0,
+        })
+    }
+
+    fn with_index<T>(
+        &self,
+        what: impl FnOnce(&mut TimerIndex) -> std::io::Result<T>,
+    ) -> Result<T, DeliveryError> {
+        let mut index = self.index.lock();
+        let index = index
+            .as_mut()
+            .ok_or_else(|| DeliveryError::Later("the timer index is not open".to_owned()))?;
+        what(index).map_err(|error| DeliveryError::Later(format!("the timer index: {error}")))
+    }
+
+    /// One step of all tasks of the thread.
+    fn run_once(&self, work: &mut TimerWorkerState) -> Result<TimerStep, DeliveryError> {
+        let (target, in_doubt, heard, expiring, begins_at) = {
+            let mut signal = self.signal.lock();
+            (
+                signal.target.clone(),
+                std::mem::take(&mut signal.in_doubt),
+                signal.heard.take(),
+                signal.expiring.take(),
+                signal.begins_at.take(),
+            )
+        };
+        if let Some(end) = begins_at {
+            work.rewind_to(end);
+        }
+        if in_doubt {
+            work.settle(self.store.confirm_offset());
+            self.resume_from(work, work.settled.1)?;
+        }
+        // Older progress is kept until the local log reaches it. Under load newer progress would
+        // always be too far ahead.
+        work.unproven = work.unproven.or(heard);
+        if let Some(heard) = work.unproven
+            && heard.end <= self.store.confirm_offset()
+        {
+            work.unproven = None;
+            if work.target.is_none() && !heard.is_behind(&work.progress) {
+                work.heard = heard.progress;
+                self.sync_from_master(work)?;
+            }
+        }
+        let delivers = target.is_some();
+        if delivers && work.target.is_none() {
+            self.resume_from(work, work.progress)?;
+        }
+        // A slave that acts for its master does not copy messages to the end of its log.
+        let is_master = matches!(target, Some(DeliveryTarget::OwnLog));
+        work.target = target;
+        let _delivering = delivers.then(|| self.delivering.lock());
+        if delivers && self.signal.lock().target.is_none() {
+            return Ok(TimerStep::Again);
+        }
+        let now = self.clock.now_ms();
+        if delivers && now + SMALL_STEP_MS < work.progress.read_time_ms {
+            self.clock_set_back(work, now)?;
+        }
+        let more = self.index_arrivals(work, now)?;
+        let mut next = match work.target.clone() {
+            Some(target) => self.deliver_due(work, now, &target)?,
+            None => TimerStep::Idle,
+        };
+        if more {
+            next = TimerStep::Again;
+        }
+        // A slot that is being delivered must not be changed, and earlier copies must be in the
+        // index first.
+        if is_master && work.slot.is_none() {
+            let is_indexed = !more && self.store.confirm_offset() >= work.copied_until;
+            match expiring {
+                Some(log) if is_indexed && work.to_copy.is_empty() => {
+                    self.plan_copies(work, log)?
+                }
+                _ => {}
+            }
+            if !work.to_copy.is_empty() {
+                self.copy_batch(work)?;
+                next = TimerStep::Again;
+            }
+        }
+        if let Some(sync_at) = self.save(work)? {
+            let sync_at = now + i64::try_from(sync_at.as_millis()).unwrap_or(i64::MAX);
+            next = match next {
+                TimerStep::Idle => TimerStep::At(sync_at),
+                TimerStep::At(at) => TimerStep::At(at.min(sync_at)),
+                TimerStep::Again => TimerStep::Again,
+            };
+        }
+        Ok(next)
+    }
+
+    /// Uses the progress of the master. This log is a copy of the master's log.
+    fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
+        let progress = TimerProgress {
+            queue_offset: work.heard.queue_offset.min(work.cursor),
+            ..work.heard
+        };
+        if progress.read_time_ms < work.progress.read_time_ms {
+            // The master's clock was set back, or a new master has older progress.
+            self.resume_from(work, progress)?;
+        }
+        self.with_index(|index| index.skip_until(progress.read_time_ms))?;
+        work.advance(0, progress);
+        Ok(())
+    }
+
+    /// Opens the index again and continues from an earlier progress.
+    fn resume_from(
+        &self,
+        work: &mut TimerWorkerState,
+        progress: TimerProgress,
+    ) -> Result<(), DeliveryError> {
+        let dir = timer_dir(&self.root);
+        self.with_index(|index| {
+            *index = TimerIndex::open(dir, progress.read_time_ms)?;
+            Ok(())
+        })?;
+        work.unsettled.clear();
+        work.checkpoint = None;
+        work.slot = None;
+        work.to_copy.clear();
+        work.progress = progress;
+        work.cursor = work.cursor.min(progress.queue_offset);
+        work.last = None;
+        Ok(())
+    }
+
+    /// All messages that are due before the clock's former time are already delivered, and must not
+    /// be delivered again. Messages that are sent from now on may be due in the same period and
+    /// have to wait.
+    fn clock_set_back(&self, work: &mut TimerWorkerState, now: i64) -> Result<(), DeliveryError> {
+        let delivered = work.progress.read_time_ms;
+        tracing::warn!(
+            seconds = (delivered - now) / 1000,
+            "the clock was set back: timer messages wait for the time that it shows"
+        );
+        self.with_index(|index| index.remove_before(delivered))?;
+        let precision = self.settings.precision_ms;
+        let progress = TimerProgress {
+            read_time_ms: now.div_euclid(precision) * precision,
+            delivered_below: 0,
+            queue_offset: work.cursor,
+        };
+        work.advance(work.end, progress);
+        Ok(())
+    }
+
+    /// Reads new records of the timer topic into the index. Messages that are overdue are delivered
+    /// at once. Returns whether there are more records.
+    fn index_arrivals(&self, work: &mut TimerWorkerState, now: i64) -> Result<bool, DeliveryError> {
+        let Some(queue) = self.store.find_queue(TIMER_TOPIC, 0) else {
+            return Ok(false);
+        };
+        let (min, max) = (queue.min_offset(), queue.max_offset());
+        let unit = |offset| {
+            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1);
+            units.first().map(|(position, ..)| position.unsigned_abs())
+        };
+        if let Some((offset, position)) = work.last
+            && offset >= min
+            && unit(offset) != Some(position)
+        {
+            tracing::warn!("the log was cut back: the timer topic is read again");
+            work.cursor = min;
+            work.last = None;
+        }
+        let from = work.cursor.max(min);
+        if from >= max {
+            return Ok(false);
+        }
+        let units = self
+            .store
+            .query_consume_queue(TIMER_TOPIC, 0, from, BATCH_MESSAGES);
+        // A record is in its queue a moment before it is visible. Then its arrival wakes this
+        // thread again.
+        let places: Vec<(u64, u32)> = units
+            .iter()
+            .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
+            .take_while(|(position, size)| self.store.is_visible(*position, *size))
+            .collect();
+        let places = &places[..batch_len(places.iter().map(|place| place.1))];
+        if places.is_empty() {
+            return Ok(false);
+        }
+        let mut bytes = Vec::new();
+        let records = self.store.read_records(places, &mut bytes);
+        let (mut waiting, mut late, mut gone) = (Vec::new(), Vec::new(), 0);
+        for (record, offset) in records.into_iter().zip(from..) {
+            let found = record.and_then(|place| {
+                let record = &bytes[place];
+                Some((record, TimerUnit::from_record(record)?))
+            });
+            let Some((record, (unit, replaced))) = found else {
+                gone += 1;
+                continue;
+            };
+            if work.is_delivered(offset, &unit) {
+                continue;
+            }
+            if work.target.is_none() || unit.due_ms >= work.progress.read_time_ms {
+                waiting.extend(replaced);
+                waiting.push(unit);
+            } else if unit.kind != TimerRecordKind::Delete {
+                late.push(record);
+            }
+        }
+        if gone > 0 {
+            tracing::error!(
+                gone,
+                "timer messages are gone from the log, or have no time"
+            );
+        }
+        let mut due = Vec::with_capacity(late.len());
+        for record in late {
+            match RecordView::parse(record) {
+                Ok(record) => due.extend(restore(record, now)),
+                Err(error) => tracing::error!(%error, "a timer message cannot be read; dropped"),
+            }
+        }
+        let end = match &work.target {
+            Some(target) => self.delivery.deliver(&due, target)?,
+            None => 0,
+        };
+        self.with_index(|index| index.add(&waiting))?;
+        work.cursor = from + i64::try_from(places.len()).unwrap_or(0);
+        let (last, size) = places[places.len() - 1];
+        work.last = Some((work.cursor - 1, last));
+        let queue_offset = match work.target {
+            Some(_) => work.cursor,
+            None => work.cursor.min(work.heard.queue_offset),
+        };
+        let progress = TimerProgress {
+            queue_offset: queue_offset.max(work.progress.queue_offset),
+            ..work.progress
+        };
+        work.advance(end.max(last + u64::from(size)), progress);
+        Ok(work.cursor < max)
+    }
+
+    /// Delivers one batch of due messages.
+    fn deliver_due(
+        &self,
+        work: &mut TimerWorkerState,
+        now: i64,
+        target: &DeliveryTarget,
+    ) -> Result<TimerStep, DeliveryError> {
+        let precision = self.settings.precision_ms;
+        // A slot is delivered when the next one begins, so no message is early.
+        let until = now - precision;
+        let mut slot = match work.slot.take() {
+            Some(slot) => slot,
+            None => match self.with_index(|index| index.take_due(until))? {
+                Some((due_ms, units)) => self.open_slot(due_ms, units, &work.progress)?,
+                None => {
+                    let next = self.with_index(|index| Ok(index.next()))?;
+                    return Ok(next.map_or(TimerStep::Idle, |next| TimerStep::At(next + precision)));
+                }
+            },
+        };
+        let delivered = self.deliver_batch(&mut slot, now, target);
+        let progress = TimerProgress {
+            queue_offset: work.progress.queue_offset,
+            ..match slot.units.get(slot.at) {
+                Some(next) => TimerProgress {
+                    read_time_ms: slot.due_ms,
+                    delivered_below: next.phy_offset,
+                    queue_offset: 0,
+                },
+                None => TimerProgress {
+                    read_time_ms: slot.due_ms + precision,
+                    ..TimerProgress::default()
+                },
+            }
+        };
+        if slot.at < slot.units.len() {
+            work.slot = Some(slot);
+        }
+        let end = delivered?;
+        if progress.read_time_ms >= work.progress.read_time_ms {
+            work.advance(end, progress);
+        }
+        Ok(TimerStep::Again)
+    }
+
+    /// Finds the messages of a slot that must not be delivered: recalled messages and old copies.
+    fn open_slot(
+        &self,
+        due_ms: i64,
+        units: Vec<TimerUnit>,
+        progress: &TimerProgress,
+    ) -> Result<TimerSlot, DeliveryError> {
+        let has = |kind| units.iter().any(|unit| unit.kind == kind);
+        let (has_deleted, has_rolled) =
+            (has(TimerRecordKind::Delete), has(TimerRecordKind::Rolled));
+        let mut cancellations = TimerCancellations::default();
+        if has_deleted || has_rolled {
+            let wanted = |unit: &&TimerUnit| has_rolled || unit.kind == TimerRecordKind::Delete;
+            let places: Vec<_> = units.iter().filter(wanted).map(place).collect();
+            let mut bytes = Vec::new();
+            for places in places.chunks(BATCH_MESSAGES) {
+                bytes.clear();
+                let records = self.store.read_records(places, &mut bytes);
+                for record in records.into_iter().flatten() {
+                    if let Ok(record) = RecordView::parse(&bytes[record]) {
+                        cancellations.add(record.properties);
+                    }
+                }
+            }
+        }
+        let is_open = |unit: &TimerUnit| {
+            unit.kind != TimerRecordKind::Delete && !progress.is_delivered(due_ms, unit.phy_offset)
+        };
+        Ok(TimerSlot {
+            due_ms,
+            units: units.into_iter().filter(is_open).collect(),
+            at: 0,
+            cancellations,
+        })
+    }
+
+    fn deliver_batch(
+        &self,
+        slot: &mut TimerSlot,
+        now: i64,
+        target: &DeliveryTarget,
+    ) -> Result<u64, DeliveryError> {
+        let places: Vec<_> = slot.units[slot.at..]
+            .iter()
+            .take(BATCH_MESSAGES)
+            .map(place)
+            .collect();
+        let places = &places[..batch_len(places.iter().map(|place| place.1))];
+        let mut bytes = Vec::new();
+        let records = self.store.read_records(places, &mut bytes);
+        let (mut due, mut gone) = (Vec::with_capacity(records.len()), 0);
+        let slot_ms = slot.due_ms.to_string();
+        for record in records {
+            let record = record.and_then(|place| RecordView::parse(&bytes[place]).ok());
+            // If the log was truncated since then, there may be another record at this position.
+            let is_due = |record: &RecordView<'_>| {
+                record.topic == TIMER_TOPIC.as_bytes()
+                    && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
+            };
+            match record.filter(is_due) {
+                Some(record) if !slot.cancellations.covers(record.properties) => {
+                    due.extend(restore(record, now))
+                }
+                Some(_) => {}
+                None => gone += 1,
+            }
+        }
+        if gone > 0 {
+            tracing::error!(gone, "timer messages that are due are gone from the log");
+        }
+        let end = self.delivery.deliver(&due, target)?;
+        slot.at += places.len();
+        Ok(end)
+    }
+
+    /// Finds the waiting messages of a part of the log that should be deleted.
+    fn plan_copies(
+        &self,
+        work: &mut TimerWorkerState,
+        log: Range<u64>,
+    ) -> Result<(), DeliveryError> {
+        let from = work.progress.read_time_ms;
+        let mut units = self.with_index(|index| index.only_in(from, log))?;
+        let bytes = units.iter().map(|unit| unit.size as usize).sum();
+        if let Err(error) = self
+            .store
+            .check_writable(AppendPriority::Essential, || bytes)
+        {
+            // A part of the copies would free nothing, and take the room that consumers need.
+            tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
+            return Ok(());
+        }
+        units.sort_unstable_by_key(|unit| unit.phy_offset);
+        tracing::info!(
+            messages = units.len(),
+            "waiting messages are copied out of a commit log file, so that it can be deleted"
+        );
+        work.to_copy = units.into();
+        Ok(())
+    }
+
+    /// Copies one batch of these messages to the end of the log.
+    fn copy_batch(&self, work: &mut TimerWorkerState) -> Result<(), DeliveryError> {
+        let progress = work.progress;
+        work.to_copy
+            .retain(|unit| !progress.is_delivered(unit.due_ms, unit.phy_offset));
+        let count = batch_len(work.to_copy.iter().map(|unit| unit.size));
+        let places: Vec<_> = work.to_copy.iter().take(count).map(place).collect();
+        let mut bytes = Vec::new();
+        let records = self.store.read_records(&places, &mut bytes);
+        let mut copies = Vec::with_capacity(records.len());
+        for (record, (position, _)) in records.into_iter().zip(&places) {
+            let Some(record) = record.and_then(|at| RecordView::parse(&bytes[at]).ok()) else {
+                continue;
+            };
+            let mut properties = record.properties.to_vec();
+            let mut set = |name, value: String| {
+                set_property(&mut properties, name, value.as_bytes());
+            };
+            set(
+                TIMER_ROLL_TIMES,
+                roll_times(record.properties).saturating_add(1).to_string(),
+            );
+            set(TIMER_ROLLED_FROM, position.to_string());
+            let properties = Cow::Owned(properties);
+            copies.push(DueMessageDeliverer::message(
+                TIMER_TOPIC,
+                0,
+                record,
+                properties,
+            ));
+        }
+        let end = self.delivery.deliver(&copies, &DeliveryTarget::OwnLog)?;
+        work.to_copy.drain(..count);
+        work.copied_until = work.copied_until.max(end);
+        Ok(())
+    }
+
+    /// Stores the progress that is visible to consumers. Returns when to call it again, if there is
+    /// more to store.
+    fn save(&self, work: &mut TimerWorkerState) -> Result<Option<Duration>, DeliveryError> {
+        let io = |error| DeliveryError::Later(format!("the progress of timer messages: {error}"));
+        work.settle(self.store.confirm_offset());
+        let (_, settled) = work.settled;
+        if settled != work.noted {
+            work.files.save(&settled).map_err(io)?;
+            work.noted = settled;
+            *self.progress.lock() = settled;
+        }
+        if settled == work.synced {
+            return Ok((!work.unsettled.is_empty()).then_some(PROGRESS_POLL_INTERVAL));
+        }
+        let since = self.clock.monotonic().saturating_sub(work.synced_at);
+        if since < SYNC_INTERVAL {
+            return Ok(Some(SYNC_INTERVAL - since));
+        }
+        let (end, progress) = *work.checkpoint.get_or_insert(work.settled);
+        if self.store.flushed() < end {
+            self.store.request_flush();
+        } else {
+            self.sync(work, progress)?;
+        }
+        Ok(Some(PROGRESS_POLL_INTERVAL))
+    }
+
+    /// Syncs the index and the progress. The delivered messages are already on disk.
+    fn sync(
+        &self,
+        work: &mut TimerWorkerState,
+        settled: TimerProgress,
+    ) -> Result<(), DeliveryError> {
+        self.with_index(TimerIndex::sync)?;
+        work.files
+            .sync(&settled)
+            .map_err(|error| DeliveryError::Later(error.to_string()))?;
+        self.with_index(|index| index.delete_files_before(settled.read_time_ms))?;
+        work.checkpoint = None;
+        work.synced = settled;
+        work.synced_at = self.clock.monotonic();
+        Ok(())
+    }
+
+    fn close(&self, mut work: TimerWorkerState) -> Result<(), DeliveryError> {
+        self.store.drive();
+        work.settle(self.store.confirm_offset());
+        let (end, settled) = work.settled;
+        if self.store.flushed() < end && !self.store.wait_flushed(end, STOP_FLUSH_TIMEOUT) {
+            return Ok(());
+        }
+        self.save(&mut work)?;
+        self.sync(&mut work, settled)?;
+        if self.store.config().frames.is_none() {
+            self.write_for_upstream(&mut work, &settled)
+                .map_err(|error| {
+                    DeliveryError::Later(format!(
+                        "the files of upstream's timer wheel cannot be written: {error}"
+                    ))
+                })?;
+        }
+        Ok(())
+    }
+
+    /// Writes the files of upstream's timer wheel, so that Apache's broker can continue with this
+    /// store.
+    fn write_for_upstream(
+        &self,
+        work: &mut TimerWorkerState,
+        settled: &TimerProgress,
+    ) -> std::io::Result<()> {
+        let max = self.store.max_offset(TIMER_TOPIC, 0);
+        if max == 0 && work.upstream.checkpoint()?.is_none() {
+            return Ok(());
+        }
+        let unit = |offset| {
+            let min = self.store.min_offset(TIMER_TOPIC, 0);
+            let units = self.store.query_consume_queue(TIMER_TOPIC, 0, offset, 1);
+            let (position, size, _) = *units.first().filter(|_| offset >= min)?;
+            Some((position.unsigned_abs(), size.unsigned_abs()))
+        };
+        let with = TimerHandOver {
+            now_ms: self.clock.now_ms(),
+            precision_ms: self.settings.precision_ms,
+            roll_window_slots: self.settings.roll_window_slots,
+            file_size: self.settings.log_file_size,
+            last_record: unit(settled.queue_offset - 1),
+            below: unit(settled.queue_offset).map_or(u64::MAX, |(position, _)| position),
+        };
+        let index = self.index.lock();
+        let Some(index) = &*index else {
+            return Ok(());
+        };
+        let checkpoint = work.upstream.write(index, settled, &with)?;
+        work.files.written_for_upstream(&checkpoint, settled)
+    }
+}
+
+/// Interval in which waiting progress is checked.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The message as consumers get it.
+fn restore<'a>(record: RecordView<'a>, now: i64) -> Option<DueMessage<'a>> {
+    let mut properties = record.properties.to_vec();
+    if record.property(TIMER_ROLLED_FROM).is_some() {
+        remove_property(&mut properties, TIMER_ROLLED_FROM);
+    }
+    let mut set = |name, time: i64| {
+        set_property(&mut properties, name, time.to_string().as_bytes());
+    };
+    set(TIMER_ENQUEUE_MS, record.store_timestamp);
+    set(TIMER_DEQUEUE_MS, now);
+    DueMessageDeliverer::restore(record, Cow::Owned(properties))
+}
+
+fn place(unit: &TimerUnit) -> (u64, u32) {
+    (unit.phy_offset, unit.size)
+}
+
+fn roll_times(properties: &[u8]) -> i64 {
+    let times = find_property(properties, TIMER_ROLL_TIMES);
+    times
+        .and_then(|times| std::str::from_utf8(times).ok()?.parse().ok())
+        .unwrap_or(0)
+}
+
+/// Messages that are due at the same time, in the order in which they were sent.
+struct TimerSlot {
+    due_ms: i64,
+    units: Vec<TimerUnit>,
+    /// Number of delivered messages.
+    at: usize,
+    cancellations: TimerCancellations,
+}
+
+/// The real topic of a timer record, and a `UNIQ_KEY`.
+type TimerMessageKey = (Vec<u8>, Vec<u8>);
+
+/// The messages of a slot that are not delivered. A record cancels only messages of its own topic.
+#[derive(Default)]
+struct TimerCancellations {
+    recalled: HashSet<TimerMessageKey>,
+    /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
+    /// long time; only the last copy is delivered.
+    rolled: HashMap<TimerMessageKey, i64>,
+}
+
+impl TimerCancellations {
+    fn key(properties: &[u8], name: &str) -> Option<TimerMessageKey> {
+        let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
+        Some((value(property::REAL_TOPIC)?, value(name)?))
+    }
+
+    fn add(&mut self, properties: &[u8]) {
+        if let Some((topic, key)) = Self::key(properties, TIMER_DEL_UNIQKEY) {
+            // `<topic>+<UNIQ_KEY>`, or only the key in some versions of upstream.
+            let key = key.strip_prefix(&*[&*topic, b"+"].concat()).unwrap_or(&key);
+            self.recalled.insert((topic, key.to_vec()));
+        } else if let Some(key) = Self::key(properties, property::UNIQ_KEY) {
+            let times = self.rolled.entry(key).or_default();
+            *times = (*times).max(roll_times(properties));
+        }
+    }
+
+    fn covers(&self, properties: &[u8]) -> bool {
+        if self.recalled.is_empty() && self.rolled.is_empty() {
+            return false;
+        }
+        Self::key(properties, property::UNIQ_KEY).is_some_and(|key| {
+            self.recalled.contains(&key)
+                || self
+                    .rolled
+                    .get(&key)
+                    .is_some_and(|times| roll_times(properties) < *times)
+        })
+    }
+}
+
+/// The state of the thread.
+struct TimerWorkerState {
+    files: TimerProgressFiles,
+    upstream: UpstreamTimerFiles,
+    /// Includes delivered messages that are not visible yet.
+    progress: TimerProgress,
+    /// End of the last message in the log that `progress` includes.
+    end: u64,
+    /// The timer topic is in the index up to this offset. On a slave this may be ahead of the
+    /// master's progress.
+    cursor: i64,
+    /// Offset and position of the last record in the index. If another record has this offset, the
+    /// log was truncated.
+    last: Option<(i64, u64)>,
+    slot: Option<TimerSlot>,
+    /// Progress that counts when the log is visible up to the given position.
+    unsettled: VecDeque<(u64, TimerProgress)>,
+    settled: (u64, TimerProgress),
+    noted: TimerProgress,
+    /// Progress that is synced once the log is on disk up to this position. It is fixed beforehand,
+    /// because under steady traffic the newest delivery is never on disk.
+    checkpoint: Option<(u64, TimerProgress)>,
+    synced: TimerProgress,
+    synced_at: Duration,
+    /// The last progress of another member.
+    heard: TimerProgress,
+    /// The same, while the local log has not reached it.
+    unproven: Option<PeerTimerProgress>,
+    /// Where this broker delivers to; None if another one delivers.
+    target: Option<DeliveryTarget>,
+    /// Messages to copy out of a file that should be deleted.
+    to_copy: VecDeque<TimerUnit>,
+    /// End of the last copy.
+    copied_until: u64,
+}
+
+impl TimerWorkerState {
+    fn advance(&mut self, end: u64, progress: TimerProgress) {
+        self.end = self.end.max(end);
+        if progress == self.progress {
+            return;
+        }
+        self.progress = progress;
+        match self.unsettled.back_mut() {
+            Some(last) if last.0 == self.end => last.1 = progress,
+            _ => self.unsettled.push_back((self.end, progress)),
+        }
+    }
+
+    /// Corrects progress that belongs to a longer log than this one.
+    fn rewind_to(&mut self, end: TimerTopicEnd) {
+        let offset = self.progress.queue_offset.max(self.cursor);
+        if offset <= end.queue_offset {
+            return;
+        }
+        tracing::warn!(
+            offset,
+            corrected = end.queue_offset,
+            "corrected the offset of the timer messages, which was beyond the end of their queue"
+        );
+        self.cursor = self.cursor.min(end.queue_offset);
+        self.last = None;
+        self.heard = TimerProgress::default();
+        let progress = TimerProgress {
+            queue_offset: self.progress.queue_offset.min(end.queue_offset),
+            delivered_below: self.progress.delivered_below.min(end.phy_offset),
+            ..self.progress
+        };
+        self.advance(0, progress);
+    }
+
+    fn settle(&mut self, confirm: u64) {
+        while let Some(next) = self.unsettled.front().filter(|next| next.0 <= confirm) {
+            let (old, new) = (self.settled.1, next.1);
+            if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
+                // The clock was set back, or the log was truncated.
+                self.checkpoint = None;
+            }
+            self.settled = *next;
+            self.unsettled.pop_front();
+        }
+    }
+
+    /// Whether a record was already delivered before it was read.
+    fn is_delivered(&self, offset: i64, unit: &TimerUnit) -> bool {
+        [&self.progress, &self.heard].into_iter().any(|known| {
+            offset < known.queue_offset && known.is_delivered(unit.due_ms, unit.phy_offset)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_cancels_only_messages_of_its_own_topic() {
+        let message = |topic| format!("REAL_TOPIC\x01{topic}\x02UNIQ_KEY\x01k\x02").into_bytes();
+        for (name, value) in [
+            (TIMER_DEL_UNIQKEY, "A+k"),
+            (TIMER_DEL_UNIQKEY, "k"),
+            (TIMER_ROLL_TIMES, "1"),
+        ] {
+            let mut record = message("A");
+            set_property(&mut record, name, value.as_bytes());
+            let mut cancellations = TimerCancellations::default();
+            cancellations.add(&record);
+            assert!(cancellations.covers(&message("A")), "{name}={value}");
+            assert!(!cancellations.covers(&message("B")), "{name}={value}");
+        }
+    }
+}

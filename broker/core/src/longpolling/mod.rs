@@ -1,0 +1,308 @@
+//! Pulls that found no message and wait for one (upstream `PullRequestHoldService`).
+//!
+//! Waiting pulls are stored by queue. When a batch of messages is dispatched, each of its queues is
+//! looked up once, and only pulls with a matching tag are woken. One task ends waits that have
+//! timed out. When a connection closes, its pulls are removed.
+//!
+//! Invariant: no message is missed between the read that found nothing and the wait. A pull is
+//! added under a lock, and the end of its queue is read again under the same lock. A wake-up takes
+//! this lock after the end of the queue has moved.
+
+mod pops;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering, fence};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use protocol::SerializeType;
+use protocol::command::ReplyKey;
+use remoting::Connection;
+use smallvec::SmallVec;
+use store::{ConsumeQueue, GetMessageRequest, MessageArrival, MessageStore};
+use tokio::sync::Notify;
+
+pub use self::pops::{PopInterest, SuspendedPopGuard};
+use crate::filter::SubscriptionFilter;
+use crate::metadata::topic::Topic;
+
+/// A waiting pop in [`PullRequestHoldService::count`]; pulls count one. So the thread that has new
+/// messages reads only one number to see that nobody waits.
+const POP_COUNT_UNIT: usize = 1 << 32;
+
+/// Identifies a queue by its address. The address is valid while a pull has a reference to the
+/// queue.
+type QueueKey = usize;
+
+/// A checked pull with everything that is needed to run it again later.
+pub struct PullJob {
+    /// The opaque of the request.
+    pub opaque: i32,
+    /// The header format of the request.
+    pub serialize_type: SerializeType,
+    /// The consumer group.
+    pub group: Box<str>,
+    /// The topic of the queue.
+    pub topic: Arc<Topic>,
+    /// The queue to read.
+    pub queue: Arc<ConsumeQueue>,
+    /// The first offset to read.
+    pub offset: i64,
+    /// The consumer has committed an offset beyond the end of the queue, so it has read messages
+    /// that the log lost.
+    pub outlived_log: bool,
+    /// Most messages of one answer.
+    pub max_count: u32,
+    /// Most bytes of one answer.
+    pub max_bytes: usize,
+    /// The filter of the subscription.
+    pub filter: SubscriptionFilter,
+    /// How long it may wait for a message.
+    pub suspend: Option<Duration>,
+    /// Broker ids that the response suggests for the next pull:
+    /// `(if the consumer is slow, otherwise)`.
+    pub suggest: (i64, i64),
+}
+
+impl PullJob {
+    /// What the response repeats from the request.
+    pub fn reply_key(&self) -> ReplyKey {
+        ReplyKey {
+            opaque: self.opaque,
+            serialize_type: self.serialize_type,
+            oneway: false,
+        }
+    }
+
+    /// The request to the store.
+    pub fn request(&self) -> GetMessageRequest<'_> {
+        GetMessageRequest {
+            topic: self.topic.name(),
+            queue_id: self.queue.queue_id(),
+            offset: self.offset,
+            max_count: self.max_count,
+            max_bytes: self.max_bytes,
+            filter: self.filter.as_filter(),
+        }
+    }
+}
+
+/// A waiting pull.
+pub struct SuspendedPull {
+    /// The connection for the response.
+    pub connection: Arc<Connection>,
+    /// The pull.
+    pub job: PullJob,
+    deadline: Instant,
+    id: u64,
+}
+
+#[derive(Default)]
+struct SuspendedPullTable {
+    next_id: u64,
+    queues: HashMap<QueueKey, Vec<SuspendedPull>>,
+    deadlines: BTreeMap<(Instant, u64), QueueKey>,
+    connections: HashMap<u64, SmallVec<[(u64, QueueKey); 4]>>,
+}
+
+/// All waiting pulls.
+#[derive(Default)]
+pub struct PullRequestHoldService {
+    table: Mutex<SuspendedPullTable>,
+    pops: pops::SuspendedPops,
+    /// Waiting pulls and pops, see [`POP_COUNT_UNIT`].
+    count: AtomicUsize,
+    earlier: Notify,
+}
+
+fn key(queue: &Arc<ConsumeQueue>) -> QueueKey {
+    Arc::as_ptr(queue) as usize
+}
+
+impl PullRequestHoldService {
+    /// Number of waiting pulls.
+    pub fn len(&self) -> usize {
+        self.count.load(Ordering::Relaxed) % POP_COUNT_UNIT
+    }
+
+    /// Whether no pull is waiting.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Lets a pull wait until its deadline. Returns it if its queue has new messages meanwhile.
+    pub fn hold(
+        &self,
+        connection: &Arc<Connection>,
+        job: PullJob,
+        deadline: Instant,
+    ) -> Option<PullJob> {
+        let mut table = self.table.lock();
+        // The pull is counted before the queue is checked. If a message arrives after the check,
+        // its thread sees the count and waits for the lock.
+        self.count.fetch_add(1, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        if job.queue.max_offset() > job.offset || !connection.is_open() {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+            return Some(job);
+        }
+        let id = table.next_id;
+        table.next_id += 1;
+        let queue = key(&job.queue);
+        let first = table
+            .deadlines
+            .first_key_value()
+            .is_none_or(|((at, _), _)| deadline < *at);
+        table.deadlines.insert((deadline, id), queue);
+        table
+            .connections
+            .entry(connection.id())
+            .or_default()
+            .push((id, queue));
+        table.queues.entry(queue).or_default().push(SuspendedPull {
+            connection: Arc::clone(connection),
+            job,
+            deadline,
+            id,
+        });
+        drop(table);
+        if first {
+            self.earlier.notify_one();
+        }
+        None
+    }
+
+    /// Takes the pulls for which a batch has new messages. Those that wait on see the others as
+    /// read: when one comes for them at last, they need not look through all before it.
+    pub fn arrived(&self, store: &MessageStore, arrivals: &[MessageArrival]) -> Vec<SuspendedPull> {
+        let mut woken = Vec::new();
+        // This comes after the queues have moved; the counterpart is in `hold`.
+        fence(Ordering::SeqCst);
+        let count = self.count.load(Ordering::Relaxed);
+        if count == 0 {
+            return woken;
+        }
+        if count >= POP_COUNT_UNIT {
+            self.wake_pops(store, arrivals);
+        }
+        let mut table = self.table.lock();
+        for arrival in arrivals {
+            let queue = key(&arrival.queue);
+            let Some(waiting) = table.queues.get_mut(&queue) else {
+                continue;
+            };
+            let before = woken.len();
+            let mut at = 0;
+            while at < waiting.len() {
+                let job = &mut waiting[at].job;
+                if job.offset <= arrival.queue_offset
+                    && store.matches_arrival(arrival, &job.filter.as_filter())
+                {
+                    woken.push(waiting.swap_remove(at));
+                } else {
+                    job.offset += i64::from(job.offset == arrival.queue_offset);
+                    at += 1;
+                }
+            }
+            if waiting.is_empty() {
+                table.queues.remove(&queue);
+            }
+            for held in &woken[before..] {
+                table.forget(held);
+            }
+        }
+        self.count.fetch_sub(woken.len(), Ordering::Relaxed);
+        woken
+    }
+
+    /// Takes all pulls that wait for this queue, because its offsets were reset or its topic was
+    /// deleted.
+    pub fn wake_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
+        let mut table = self.table.lock();
+        let woken = table.queues.remove(&key(queue)).unwrap_or_default();
+        for held in &woken {
+            table.forget(held);
+        }
+        self.count.fetch_sub(woken.len(), Ordering::Relaxed);
+        woken
+    }
+
+    /// Takes the pulls that have timed out.
+    pub fn expired(&self, now: Instant) -> Vec<SuspendedPull> {
+        let mut expired = Vec::new();
+        let mut table = self.table.lock();
+        while let Some((&(at, id), &queue)) = table.deadlines.first_key_value() {
+            if at > now {
+                break;
+            }
+            table.deadlines.remove(&(at, id));
+            if let Some(held) = table.take(queue, id) {
+                table.forget(&held);
+                expired.push(held);
+            }
+        }
+        self.count.fetch_sub(expired.len(), Ordering::Relaxed);
+        expired
+    }
+
+    /// Removes the pulls of a closed connection.
+    pub fn closed(&self, connection: u64) {
+        if self.is_empty() {
+            return;
+        }
+        let mut table = self.table.lock();
+        let held = table.connections.remove(&connection).unwrap_or_default();
+        let mut dropped = 0;
+        for (id, queue) in held {
+            if let Some(held) = table.take(queue, id) {
+                table.deadlines.remove(&(held.deadline, id));
+                dropped += 1;
+            }
+        }
+        self.count.fetch_sub(dropped, Ordering::Relaxed);
+    }
+
+    /// Waits until the next deadline, or less.
+    pub async fn next_deadline(&self) {
+        let first = self
+            .table
+            .lock()
+            .deadlines
+            .first_key_value()
+            .map(|((at, _), _)| *at);
+        match first {
+            None => self.earlier.notified().await,
+            Some(at) => {
+                tokio::select! {
+                    () = tokio::time::sleep_until(at.into()) => {}
+                    () = self.earlier.notified() => {}
+                }
+            }
+        }
+    }
+}
+
+impl SuspendedPullTable {
+    fn take(&mut self, queue: QueueKey, id: u64) -> Option<SuspendedPull> {
+        let waiting = self.queues.get_mut(&queue)?;
+        let at = waiting.iter().position(|h| h.id == id)?;
+        let held = waiting.swap_remove(at);
+        if waiting.is_empty() {
+            self.queues.remove(&queue);
+        }
+        Some(held)
+    }
+
+    /// Removes a pull from the other indexes.
+    fn forget(&mut self, held: &SuspendedPull) {
+        self.deadlines.remove(&(held.deadline, held.id));
+        let connection = held.connection.id();
+        if let Some(ids) = self.connections.get_mut(&connection) {
+            ids.retain(|(id, _)| *id != held.id);
+            if ids.is_empty() {
+                self.connections.remove(&connection);
+            }
+        }
+    }
+}

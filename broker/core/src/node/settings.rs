@@ -1,0 +1,1073 @@
+//! The validated configuration of a broker, and the settings that are derived from it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broker_raft::entry::MAX_MEMBERS;
+use config::broker::{
+    BrokerConfig, BrokerRole, CLAMPED_KEYS, ConfigError, KEYS, parse_delay_levels,
+    parse_delete_when,
+};
+use config::key::{REDACTED, Redacted};
+use protocol::body::UserInfo;
+use remoting::tls::{self, TlsContext};
+use remoting::{Credentials, HostResolver};
+
+use crate::access::users::{User, UserType};
+
+impl BrokerSettings {
+    /// Checks combinations of values, and derives other settings.
+    pub fn new(mut config: BrokerConfig) -> Result<Self, ConfigError> {
+        check_switches(&config)?;
+        normalize_identity(&mut config)?;
+        check_ranges(&config)?;
+        let delay_levels = match parse_delay_levels(&config.message_delay_level) {
+            Some(levels) => levels,
+            None => {
+                return refuse(
+                    "messageDelayLevel",
+                    &config.message_delay_level,
+                    "expected delays such as `1s 5s 1m 2h 1d` separated by blanks",
+                );
+            }
+        };
+        let Some(delete_when) = parse_delete_when(&config.delete_when) else {
+            return refuse(
+                "deleteWhen",
+                &config.delete_when,
+                "expected hours 00 to 23 separated by `;`",
+            );
+        };
+        // Nobody can connect to the address that stands for all.
+        for host in [&mut config.broker_ip1, &mut config.broker_ip2] {
+            if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+                host.clear();
+            }
+        }
+        if config.bind_address == "localhost" {
+            config.bind_address = Ipv4Addr::LOCALHOST.to_string();
+        }
+        let bind_address: IpAddr = match config.bind_address.parse() {
+            Ok(address) => address,
+            Err(_) => {
+                return refuse(
+                    "bindAddress",
+                    &config.bind_address,
+                    "expected an IP address of this machine, or 0.0.0.0",
+                );
+            }
+        };
+        if matches!(config.listen_port, 1 | 2) {
+            return refuse(
+                "listenPort",
+                config.listen_port,
+                "the VIP channel port would be below 1",
+            );
+        }
+        let host = |key: &'static str, text: &str| match (text, AdvertisedHost::read(text)) {
+            ("", _) => Ok(None),
+            (_, Some(host)) => Ok(Some(host)),
+            (_, None) => refuse(key, text, "expected an IP address or a host name"),
+        };
+        let host_for_clients = host("brokerIP1", &config.broker_ip1)?;
+        let host_for_slaves = host("brokerIP2", &config.broker_ip2)?;
+        let advertised = match &host_for_clients {
+            Some(AdvertisedHost::Ip(ip)) => *ip,
+            _ if !bind_address.is_unspecified() => bind_address,
+            _ => local_address(),
+        };
+        let root: PathBuf = config.store_path_root_dir.clone().into();
+        check_store_paths(&config)?;
+        config.clamp();
+        let (credentials, authentication) = auth_settings(&config)?;
+        let dledger = dledger_config(&config)?;
+        if let Some(group) = &dledger {
+            // In a dledger group only the election decides who is master.
+            config.broker_role = BrokerRole::SyncMaster;
+            config.broker_id = 0;
+            config.store_path_commit_log = match config.store_path_dledger_commit_log.as_str() {
+                "" => root
+                    .join(format!("dledger-{}", config.d_leger_self_id))
+                    .to_string_lossy()
+                    .into_owned(),
+                directory => directory.to_owned(),
+            };
+            tracing::debug!(group = group.group, "a member of a group");
+        }
+        Ok(BrokerSettings {
+            dledger,
+            commit_log_path: (!config.store_path_commit_log.is_empty())
+                .then(|| config.store_path_commit_log.clone().into()),
+            root,
+            bind_address,
+            advertised,
+            host_for_clients,
+            host_for_slaves,
+            delay_levels,
+            delete_when,
+            shutdown_drain: Duration::from_millis(
+                u64::try_from(config.shutdown_drain_ms).unwrap_or(0),
+            ),
+            config_hash: String::new(),
+            config_path: None,
+            http_port_by_default: false,
+            tls_options: Vec::new(),
+            rocketmq_home: None,
+            credentials,
+            authentication,
+            raw: config,
+        })
+    }
+}
+
+fn refuse<T>(
+    key: &'static str,
+    value: impl ToString,
+    reason: impl Into<String>,
+) -> Result<T, ConfigError> {
+    Err(ConfigError::Refused {
+        key,
+        value: value.to_string(),
+        reason: reason.into(),
+    })
+}
+
+fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
+    for (key, on, reason) in [
+        (
+            "enableControllerMode",
+            config.enable_controller_mode,
+            "the controller mode is not served; brokers fail over with enableDLegerCommitLog",
+        ),
+        (
+            "aclEnable",
+            config.acl_enable
+                && config.authentication_enabled
+                && !config.migrate_auth_from_v1_enabled,
+            "with authenticationEnabled=true, the accounts of plain_acl.yml have no effect. Set migrateAuthFromV1Enabled=true to make users of them, or aclEnable=false",
+        ),
+        (
+            "authorizationEnabled",
+            config.authorization_enabled && !config.authentication_enabled,
+            "without authenticationEnabled=true, clients could claim to be any user",
+        ),
+    ] {
+        if on {
+            return refuse(key, true, reason);
+        }
+    }
+    Ok(())
+}
+
+fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
+    match config.broker_role {
+        BrokerRole::Slave if config.broker_id <= 0 => {
+            return refuse(
+                "brokerId",
+                config.broker_id,
+                "a slave has an id of 1 or above; 0 is its master's",
+            );
+        }
+        BrokerRole::Slave => {}
+        // A master always has the id 0, whatever was set (upstream `BrokerStartup`).
+        BrokerRole::AsyncMaster | BrokerRole::SyncMaster => config.broker_id = 0,
+    }
+    for (key, value) in [
+        ("brokerClusterName", &config.broker_cluster_name),
+        ("brokerName", &config.broker_name),
+    ] {
+        let good = !value.is_empty()
+            && value.len() <= MAX_NAME_BYTES
+            && value.bytes().all(|b| {
+                b.is_ascii_alphanumeric() || matches!(b, b'%' | b'|' | b'_' | b'-' | b'.')
+            });
+        if !good {
+            return refuse(
+                key,
+                value,
+                format!("must be 1 to {MAX_NAME_BYTES} letters, digits or `%|_-.`"),
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_ranges(config: &BrokerConfig) -> Result<(), ConfigError> {
+    for key in KEYS.iter().filter(|key| !CLAMPED_KEYS.contains(&key.name)) {
+        if let Some((value, low, high)) = key.out_of_range(config) {
+            return refuse(
+                key.name,
+                value,
+                format!("must lie between {low} and {high}"),
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_store_paths(config: &BrokerConfig) -> Result<(), ConfigError> {
+    if config.store_path_root_dir.is_empty() {
+        return refuse("storePathRootDir", "", "the store needs a directory");
+    }
+    for (key, directories) in [
+        ("storePathCommitLog", &config.store_path_commit_log),
+        (
+            "storePathDLedgerCommitLog",
+            &config.store_path_dledger_commit_log,
+        ),
+    ] {
+        if directories.contains(',') {
+            return refuse(key, directories, "several log directories are not served");
+        }
+    }
+    Ok(())
+}
+
+/// The broker's own credentials, and the users and exemptions that the configuration names.
+fn auth_settings(
+    config: &BrokerConfig,
+) -> Result<(Option<Arc<Credentials>>, AuthSettings), ConfigError> {
+    let credentials = |key: &'static str, given: &Redacted| match given.0.as_str() {
+        "" => Ok(None),
+        text => match serde_json::from_str::<Credentials>(text) {
+            Ok(read) => Ok(Some(Arc::new(read))),
+            // The reason would quote the text.
+            Err(_) => {
+                let expected = "expected {\"accessKey\":\"…\",\"secretKey\":\"…\"}";
+                refuse(key, REDACTED, expected)
+            }
+        },
+    };
+    let other = credentials(
+        "otherInnerClientAuthenticationCredentials",
+        &config.other_inner_client_authentication_credentials,
+    )?;
+    let credentials = credentials(
+        "innerClientAuthenticationCredentials",
+        &config.inner_client_authentication_credentials,
+    )?;
+    let mut users = Vec::new();
+    match config.init_authentication_user.0.as_str() {
+        "" => {}
+        text => match serde_json::from_str::<UserInfo>(text).map(|user| User::create(&user)) {
+            Ok(Ok(user)) => users.push(User {
+                user_type: UserType::Super,
+                ..user
+            }),
+            // The reason would quote the text.
+            _ => {
+                return refuse(
+                    "initAuthenticationUser",
+                    REDACTED,
+                    "expected {\"username\":\"…\",\"password\":\"…\"}",
+                );
+            }
+        },
+    }
+    users.extend(
+        credentials
+            .iter()
+            .chain(&other)
+            .filter(|user| !user.access_key.is_empty() && !user.secret_key.is_empty())
+            .map(|user| User::administrator(&user.access_key, &user.secret_key)),
+    );
+    let codes = |key: &'static str, text: &str| {
+        let codes: Result<Vec<i32>, _> = text
+            .split(',')
+            .map(str::trim)
+            .filter(|code| !code.is_empty())
+            .map(str::parse)
+            .collect();
+        codes.or_else(|_| refuse(key, text, "expected request codes such as `30,31`"))
+    };
+    let authentication = AuthSettings {
+        users,
+        authorizes: config.authorization_enabled,
+        without_user: codes("authenticationWhitelist", &config.authentication_whitelist)?,
+        without_permission: codes("authorizationWhitelist", &config.authorization_whitelist)?,
+    };
+    Ok((credentials, authentication))
+}
+
+fn dledger_config(config: &BrokerConfig) -> Result<Option<DLedgerConfig>, ConfigError> {
+    if !config.enable_dleger_commit_log {
+        return Ok(None);
+    }
+    let refuse = |key: &'static str, value: &str, reason: String| ConfigError::Refused {
+        key,
+        value: value.to_owned(),
+        reason,
+    };
+    let me = &config.d_leger_self_id;
+    let id = id_of(me).ok_or_else(|| {
+        refuse(
+            "dLegerSelfId",
+            me,
+            "must be nK, K a number from 0".to_owned(),
+        )
+    })?;
+    let list = &config.d_leger_peers;
+    let mut peers = BTreeMap::new();
+    for entry in list.split(';').map(str::trim).filter(|e| !e.is_empty()) {
+        let parsed = entry.split_once('-').and_then(|(name, address)| {
+            let (host, port) = address.rsplit_once(':')?;
+            let port: u16 = port.parse().ok()?;
+            (!host.is_empty()).then_some((id_of(name)?, address.to_owned(), port))
+        });
+        let Some((peer, address, _)) = parsed else {
+            return Err(refuse(
+                "dLegerPeers",
+                list,
+                format!("{entry} is not nK-host:port"),
+            ));
+        };
+        if peers.insert(peer, address).is_some() {
+            return Err(refuse(
+                "dLegerPeers",
+                list,
+                format!("{entry} is not the only one of its id"),
+            ));
+        }
+    }
+    if peers.len() > MAX_MEMBERS {
+        let most = MAX_MEMBERS;
+        return Err(refuse(
+            "dLegerPeers",
+            list,
+            format!("a group has {most} members at most"),
+        ));
+    }
+    let port = peers
+        .get(&id)
+        .and_then(|a| a.rsplit_once(':')?.1.parse().ok())
+        .ok_or_else(|| {
+            refuse(
+                "dLegerPeers",
+                list,
+                format!("{me} (dLegerSelfId) is not among them"),
+            )
+        })?;
+    let preferred = match config.preferred_leader_id.as_str() {
+        "" => None,
+        name => Some(
+            id_of(name)
+                .filter(|id| peers.contains_key(id))
+                .ok_or_else(|| {
+                    refuse(
+                        "preferredLeaderId",
+                        name,
+                        "is not one of dLegerPeers".to_owned(),
+                    )
+                })?,
+        ),
+    };
+    let group = match config.d_leger_group.as_str() {
+        "" => config.broker_name.clone(),
+        name => name.to_owned(),
+    };
+    Ok(Some(DLedgerConfig {
+        group,
+        id,
+        peers,
+        port,
+        preferred,
+    }))
+}
+
+/// The settings of a member of a dledger group (`enableDLegerCommitLog`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DLedgerConfig {
+    /// `dLegerGroup`.
+    pub group: String,
+    /// The id of the member: K + 1 for `dLegerSelfId=nK`.
+    pub id: u64,
+    /// `host:port` of each member, by id.
+    pub peers: BTreeMap<u64, String>,
+    /// The port of its own address.
+    pub port: u16,
+    /// `preferredLeaderId`.
+    pub preferred: Option<u64>,
+}
+
+/// The name `nK` of the member with the id K + 1.
+pub fn name_of(id: u64) -> String {
+    format!("n{}", id.saturating_sub(1))
+}
+
+/// The id of `nK`.
+pub fn id_of(name: &str) -> Option<u64> {
+    let number: u32 = name.strip_prefix('n')?.parse().ok()?;
+    Some(u64::from(number) + 1)
+}
+
+/// Longest name of a cluster or broker. This is upstream's limit for topics, because both names are
+/// also topics.
+const MAX_NAME_BYTES: usize = 127;
+/// Longest host name of the DNS.
+const MAX_HOST_BYTES: usize = 253;
+/// How long the start waits until the name in advertisedHost can be resolved.
+const ADVERTISED_HOST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a name in brokerIP1. After this time the broker starts without it.
+const BROKER_IP1_TIMEOUT: Duration = Duration::from_secs(5);
+const ADVERTISED_HOST_PAUSE: Duration = Duration::from_millis(500);
+
+/// The address of this broker for others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum AdvertisedHost {
+    Ip(IpAddr),
+    /// A name, which the others resolve themselves.
+    Name(String),
+}
+
+impl AdvertisedHost {
+    fn read(text: &str) -> Option<Self> {
+        let literal = text.strip_prefix('[').and_then(|t| t.strip_suffix(']'));
+        if let Ok(ip) = literal.unwrap_or(text).parse() {
+            return Some(Self::Ip(ip));
+        }
+        // Text with only digits and dots is a wrong IP address.
+        let good = text.len() <= MAX_HOST_BYTES
+            && text.bytes().any(|b| b.is_ascii_alphabetic())
+            && text
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
+        good.then(|| Self::Name(text.to_owned()))
+    }
+
+    fn with_port(&self, port: u16) -> String {
+        match self {
+            Self::Ip(ip) => SocketAddr::new(*ip, port).to_string(),
+            Self::Name(name) => format!("{name}:{port}"),
+        }
+    }
+}
+
+impl fmt::Display for AdvertisedHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(ip) => ip.fmt(f),
+            Self::Name(name) => f.write_str(name),
+        }
+    }
+}
+
+/// The checked settings, including those that depend on the machine.
+#[derive(Clone, Debug)]
+pub struct BrokerSettings {
+    /// The values as they were set.
+    pub raw: BrokerConfig,
+    /// The dledger group, if the broker is a member of one.
+    pub dledger: Option<DLedgerConfig>,
+    /// Directory of the store.
+    pub root: PathBuf,
+    /// Directory of the log, if it is not in the root directory.
+    pub commit_log_path: Option<PathBuf>,
+    /// The address on which the broker listens.
+    pub bind_address: IpAddr,
+    /// The IP address in stored messages and message ids: that of `brokerIP1`.
+    pub advertised: IpAddr,
+    /// `brokerIP1`, if it was set.
+    host_for_clients: Option<AdvertisedHost>,
+    /// `brokerIP2`, if it was set.
+    host_for_slaves: Option<AdvertisedHost>,
+    /// Delays of the levels, beginning with level 1.
+    pub delay_levels: Vec<Duration>,
+    /// Hours of the day at which expired files are deleted.
+    pub delete_when: Vec<u8>,
+    /// How long pulls are served after the broker has unregistered.
+    pub shutdown_drain: Duration,
+    /// Hash of the file with which the process started; empty without a file.
+    pub config_hash: String,
+    /// The file given with `-c`.
+    pub config_path: Option<PathBuf>,
+    /// The user did not set `httpPort`. If another server needs the port, the broker does without
+    /// it.
+    pub http_port_by_default: bool,
+    /// Settings of TLS from the command line; they win over `tlsConfigFile`.
+    pub tls_options: Vec<(String, String)>,
+    /// `-Drocketmq.home.dir` or `ROCKETMQ_HOME`.
+    pub rocketmq_home: Option<String>,
+    /// The user of this broker for its requests to other brokers.
+    pub credentials: Option<Arc<Credentials>>,
+    /// The access control of 5.3.
+    pub authentication: AuthSettings,
+}
+
+/// Settings for the users of 5.3.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AuthSettings {
+    /// Super users that always exist.
+    pub users: Vec<User>,
+    /// Permissions are checked.
+    pub authorizes: bool,
+    /// Request codes that need no user.
+    pub without_user: Vec<i32>,
+    /// Request codes that need no permission.
+    pub without_permission: Vec<i32>,
+}
+
+impl BrokerSettings {
+    /// Directory of the files with accounts.
+    pub fn acl_dir(&self) -> PathBuf {
+        let home = self.rocketmq_home.as_ref().filter(|home| !home.is_empty());
+        match (&*self.raw.acl_config_path, home, &self.config_path) {
+            ("", Some(home), _) => Path::new(&home).join("conf"),
+            ("", None, Some(file)) => file.parent().unwrap_or(Path::new("")).to_owned(),
+            ("", None, None) => PathBuf::from("conf"),
+            (directory, ..) => directory.into(),
+        }
+    }
+
+    /// Reads the certificates. Warnings are logged.
+    pub fn tls(&self) -> Result<Arc<TlsContext>, tls::TlsSetupError> {
+        let file = &self.raw.tls_config_file;
+        let file = (!file.is_empty()).then(|| Path::new(file));
+        let mut options = self.tls_options.clone();
+        if self.raw.use_tls {
+            options.push(("tls.enable".to_owned(), "true".to_owned()));
+        }
+        let (settings, warnings) = tls::TlsSettings::read(file, &options)?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        TlsContext::for_server(settings)
+    }
+
+    /// The configuration with all derived values filled in.
+    pub fn effective_config(&self) -> BrokerConfig {
+        self.complete(self.raw.clone())
+    }
+
+    /// Fills in the values that are derived from the machine or from other keys.
+    pub fn complete(&self, mut config: BrokerConfig) -> BrokerConfig {
+        if config.advertised_host.is_empty() {
+            config.broker_ip1 = self.host().to_string();
+            if config.broker_ip2.is_empty() {
+                config.broker_ip2.clone_from(&config.broker_ip1);
+            }
+        }
+        if config.ha_listen_port == 0 && config.listen_port > 0 {
+            config.ha_listen_port = config.listen_port.saturating_add(1);
+        }
+        config.store_path_root_dir = self.root.to_string_lossy().into_owned();
+        if config.store_path_commit_log.is_empty() {
+            let path = self.root.join("commitlog");
+            config.store_path_commit_log = path.to_string_lossy().into_owned();
+        }
+        config
+    }
+
+    fn host(&self) -> AdvertisedHost {
+        let written = self.host_for_clients.clone();
+        written.unwrap_or(AdvertisedHost::Ip(self.advertised))
+    }
+
+    /// The address for clients and name servers.
+    pub fn address_for_clients(&self, port: u16) -> String {
+        self.host().with_port(port)
+    }
+
+    /// The address for the other brokers of the group.
+    pub fn address_for_brokers(&self, port: u16) -> String {
+        let written = self.host_for_slaves.clone();
+        written.unwrap_or_else(|| self.host()).with_port(port)
+    }
+
+    /// Resolves the name in brokerIP1 or in `advertisedHost`. It tries again for a while, because
+    /// the name of a new Service may not exist yet.
+    pub async fn resolve_advertised(&mut self) -> Result<(), ConfigError> {
+        let (name, patience) = match &self.host_for_clients {
+            Some(AdvertisedHost::Ip(_)) => return Ok(()),
+            Some(AdvertisedHost::Name(name)) => (name.clone(), BROKER_IP1_TIMEOUT),
+            None if self.raw.advertised_host.is_empty() => return Ok(()),
+            None => (self.raw.advertised_host.clone(), ADVERTISED_HOST_TIMEOUT),
+        };
+        let resolver = HostResolver::from_env();
+        let address = format!("{name}:{}", self.raw.listen_port);
+        let deadline = Instant::now() + patience;
+        loop {
+            match resolver.lookup(&address).await {
+                Ok(found) if !found.is_empty() => {
+                    // A name may have IPv4 and IPv6 addresses. Clients can reach only the kind on
+                    // which the broker listens.
+                    let same_kind = |a: &&SocketAddr| a.is_ipv4() == self.bind_address.is_ipv4();
+                    let chosen = found.iter().find(same_kind).unwrap_or(&found[0]);
+                    self.advertised = chosen.ip();
+                    return Ok(());
+                }
+                Err(error) if Instant::now() >= deadline => {
+                    if self.host_for_clients.is_some() {
+                        // Clients may still be able to resolve the name, and they only get the
+                        // name.
+                        tracing::warn!(
+                            "brokerIP1={name} cannot be resolved here ({error}): message ids carry {} instead",
+                            self.advertised
+                        );
+                        return Ok(());
+                    }
+                    return Err(ConfigError::Refused {
+                        key: "advertisedHost",
+                        value: name,
+                        reason: format!("cannot be resolved: {error}"),
+                    });
+                }
+                _ => tokio::time::sleep(ADVERTISED_HOST_PAUSE).await,
+            }
+        }
+    }
+
+    /// Directory of the log.
+    pub fn commit_log_dir(&self) -> PathBuf {
+        self.commit_log_path
+            .clone()
+            .unwrap_or_else(|| self.root.join("commitlog"))
+    }
+}
+
+/// The local address that is used for packets to other machines; IPv4 if there is one. Nothing is
+/// sent. Without a route this is the loopback address.
+fn local_address() -> IpAddr {
+    // These addresses are reserved for documentation. Connecting a datagram socket only looks up
+    // the route.
+    let routes: [(IpAddr, IpAddr); 2] = [
+        (
+            Ipv4Addr::UNSPECIFIED.into(),
+            Ipv4Addr::new(192, 0, 2, 1).into(),
+        ),
+        (
+            Ipv6Addr::UNSPECIFIED.into(),
+            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+        ),
+    ];
+    let probe = |(any, far): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect((far, 9))?;
+        Ok(socket.local_addr()?.ip())
+    };
+    routes
+        .into_iter()
+        .find_map(|route| probe(route).ok().filter(|ip| !ip.is_loopback()))
+        .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+}
+
+#[cfg(test)]
+mod tests {
+    use config::broker::*;
+
+    use super::*;
+
+    fn read(text: &str) -> (BrokerConfig, Vec<String>) {
+        let mut config = BrokerConfig::default();
+        let warnings = config
+            .apply_file(Path::new("broker.conf"), text.as_bytes())
+            .unwrap();
+        (config, warnings.iter().map(ToString::to_string).collect())
+    }
+
+    fn refusal(text: &str) -> String {
+        let mut config = BrokerConfig::default();
+        match config.apply_file(Path::new("broker.conf"), text.as_bytes()) {
+            Err(error) => error.to_string(),
+            Ok(_) => BrokerSettings::new(config).unwrap_err().to_string(),
+        }
+    }
+
+    #[test]
+    fn files_as_users_have_them_are_applied_whole() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/conf");
+        let mut seen = 0;
+        for entry in std::fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            let mut config = BrokerConfig::default();
+            let warnings = config
+                .apply_file(&path, &std::fs::read(&path).unwrap())
+                .unwrap();
+            assert_eq!(
+                config.mapped_file_size_consume_queue, 6_000_000,
+                "{path:?}: releases that may take the store back do not read the historic spelling"
+            );
+            let (historic, others): (Vec<_>, Vec<_>) = warnings
+                .into_iter()
+                .partition(|w| w.key.starts_with("mapedFileSize"));
+            let nearest: Vec<_> = historic.iter().filter_map(|w| w.nearest).collect();
+            assert_eq!(
+                nearest,
+                ["mappedFileSizeCommitLog", "mappedFileSizeConsumeQueue"],
+                "{path:?}"
+            );
+            let warnings = others;
+            assert_eq!(config.max_message_size, 65_536, "{path:?}");
+            assert_eq!(config.file_reserved_time, 120, "{path:?}");
+            assert!(
+                config.broker_cluster_name.starts_with("rocketmq-"),
+                "{path:?}"
+            );
+            assert!(!config.broker_cluster_name.ends_with('\r'), "{path:?}");
+            for warning in &warnings {
+                assert_eq!(warning.key, "flushDiskTyp", "{path:?}");
+                assert_eq!(warning.nearest, Some("flushDiskType"), "{path:?}");
+            }
+            let name = path.file_name().unwrap().to_string_lossy().into_owned();
+            if name == "2m-2s-async-a.properties" {
+                assert_eq!(
+                    config.broker_role,
+                    BrokerRole::AsyncMaster,
+                    "blanks around ="
+                );
+                assert!(warnings.is_empty());
+            }
+            let settings = BrokerSettings::new(config).unwrap();
+            assert_eq!(settings.delete_when, [4]);
+            let elected = name
+                .strip_prefix("dledger-")
+                .and_then(|rest| rest.strip_suffix(".properties"));
+            assert_eq!(settings.dledger.is_some(), elected.is_some(), "{path:?}");
+            if let (Some(member), Some(group)) = (elected, settings.dledger) {
+                assert_eq!(
+                    settings.root,
+                    Path::new("data/store/dledger"),
+                    "the last value of a repeated key counts"
+                );
+                assert_eq!(
+                    settings.commit_log_path,
+                    Some(settings.root.join(format!("dledger-{member}")))
+                );
+                assert_eq!(group.group, "broker-m1");
+                assert_eq!(name_of(group.id), member);
+                let peers: Vec<&str> = group.peers.values().map(String::as_str).collect();
+                assert_eq!(
+                    peers,
+                    ["127.0.0.1:40911", "127.0.0.2:40911", "127.0.0.3:40911"]
+                );
+                assert_eq!((group.port, group.preferred), (40_911, None));
+            }
+            seen += 1;
+        }
+        assert_eq!(seen, 14);
+    }
+
+    #[test]
+    fn an_unknown_key_is_one_warning_with_the_nearest_known_key() {
+        let (_, warnings) =
+            read("brokerName=b\n\nflushDiskTyp=ASYNC_FLUSH\nstoreCheckpoint=x\nzzz=1\n");
+        assert_eq!(
+            warnings,
+            [
+                "broker.conf:3: flushDiskTyp: unknown key, ignored; did you mean flushDiskType?",
+                "broker.conf:5: zzz: unknown key, ignored",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_value_that_cannot_be_read_names_file_line_key_and_what_was_expected() {
+        assert_eq!(
+            refusal("# c\nlistenPort=ten\n"),
+            "broker.conf:2: listenPort=ten: expected a port number (0 to 65535)"
+        );
+        assert_eq!(
+            refusal("flushDiskType=SYNC\n"),
+            "broker.conf:1: flushDiskType=SYNC: expected ASYNC_FLUSH or SYNC_FLUSH"
+        );
+        assert_eq!(
+            refusal("tailRingBytes=32M\n"),
+            "broker.conf:1: tailRingBytes=32M: expected a whole number of 64 bits"
+        );
+    }
+
+    #[test]
+    fn a_number_that_upstream_cannot_read_leaves_the_default_as_there() {
+        for value in [
+            "1024*1024*1024",
+            "1G",
+            "1048576L",
+            "1048576 # 1 MiB",
+            "1_048_576",
+            "",
+        ] {
+            let (config, warnings) = read(&format!("mappedFileSizeCommitLog={value}\n"));
+            assert_eq!(config, BrokerConfig::default(), "{value}");
+            assert_eq!(
+                warnings,
+                [format!(
+                    "broker.conf:1: mappedFileSizeCommitLog={value}: expected a whole number of 64 bits; 1073741824 is used, as in Apache RocketMQ"
+                )]
+            );
+        }
+        let (config, warnings) = read("mappedFileSizeCommitLog = 1048576 \t\r\n");
+        assert_eq!(config.mapped_file_size_commit_log, 1_048_576);
+        assert!(warnings.is_empty());
+    }
+
+    #[test]
+    fn values_are_taken_as_people_write_them() {
+        let text = "flushDiskType=sync_flush\nbrokerRole=Sync_Master\nbindAddress=localhost\nbrokerIP1=0.0.0.0\n";
+        let (config, warnings) = read(text);
+        assert!(warnings.is_empty(), "{warnings:?}");
+        assert_eq!(config.flush_disk_type, FlushDiskType::SyncFlush);
+        assert_eq!(config.broker_role, BrokerRole::SyncMaster);
+        let settings = BrokerSettings::new(config).unwrap();
+        assert_eq!(settings.address_for_clients(1), "127.0.0.1:1");
+    }
+
+    #[test]
+    fn comments_behind_values_keep_nobody_from_starting() {
+        for (text, line) in [
+            // Here Apache's broker creates no topics, whatever the file seems to say.
+            ("autoCreateTopicEnable=true # for tests\n", "false"),
+            ("autoCreateTopicEnable=yes\n", "false"),
+            ("flushDiskType=ASYNC_FLUSH # fast\n", "ASYNC_FLUSH"),
+            ("listenPort=10911 // clients\n", "10911"),
+        ] {
+            let (config, warnings) = read(text);
+            let key = text.split('=').next().unwrap();
+            assert_eq!(find_key(key).unwrap().value(&config), line);
+            let says = format!("; {line} is used, as in Apache RocketMQ");
+            assert!(warnings[0].ends_with(&says), "{warnings:?}");
+        }
+        for text in [
+            "flushDiskType=SYNC_FLUSH # safe\n",
+            "listenPort=10921 # clients\n",
+            "aclEnable=true # safe\n",
+        ] {
+            assert!(refusal(text).contains(": expected "), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_message_size_beyond_the_largest_frame_is_that_of_the_frame() {
+        let mut config = read("maxMessageSize=67108864\n").0;
+        config.clamp();
+        assert_eq!(config.max_message_size, 16_711_680);
+        BrokerSettings::new(config).unwrap();
+    }
+
+    #[test]
+    fn a_switch_that_only_permits_something_keeps_nobody_from_starting() {
+        let (config, warnings) =
+            read("enablePropertyFilter=true\nenableLmq=true\nenableControllerInNamesrv=false\n");
+        assert_eq!(warnings.len(), 1, "{warnings:?}: a key of the name server");
+        BrokerSettings::new(config).unwrap();
+    }
+
+    #[test]
+    fn a_name_is_announced_as_that_name() {
+        for (text, clients, slaves) in [
+            ("brokerIP1=broker-a\n", "broker-a:1", "broker-a:2"),
+            (
+                "brokerIP1=10.0.0.1\nbrokerIP2=inner.shop_1\n",
+                "10.0.0.1:1",
+                "inner.shop_1:2",
+            ),
+            (
+                "brokerIP1=fd00::7\nbrokerIP2=[fd00::8]\n",
+                "[fd00::7]:1",
+                "[fd00::8]:2",
+            ),
+        ] {
+            let settings = BrokerSettings::new(read(text).0).unwrap();
+            assert_eq!(
+                (
+                    &*settings.address_for_clients(1),
+                    &*settings.address_for_brokers(2)
+                ),
+                (clients, slaves)
+            );
+            assert!(
+                text.contains(&settings.effective_config().broker_ip1),
+                "{text}"
+            );
+        }
+        for text in [
+            "brokerIP1=10.0.0.300\n",
+            "brokerIP2=${POD_IP}\n",
+            "brokerIP1=a b\n",
+            "brokerIP1=a:10911\n",
+        ] {
+            assert!(
+                refusal(text).ends_with("expected an IP address or a host name"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_served_is_refused_with_a_sentence() {
+        for (text, beginning) in [
+            (
+                "brokerRole=SLAVE\n",
+                "brokerId=0: a slave has an id of 1 or above",
+            ),
+            ("enableDLegerCommitLog=true\n", "dLegerSelfId=: must be nK"),
+            (
+                "enableDLegerCommitLog=true\ndLegerSelfId=n1\ndLegerPeers=n0-a:1\n",
+                "dLegerPeers=n0-a:1: n1 (dLegerSelfId) is not among them",
+            ),
+            (
+                "enableDLegerCommitLog=true\ndLegerSelfId=n0\ndLegerPeers=n0-a\n",
+                "dLegerPeers=n0-a: n0-a is not nK-host:port",
+            ),
+            (
+                "innerClientAuthenticationCredentials={hidden}\n",
+                "innerClientAuthenticationCredentials=******: expected {\"accessKey\"",
+            ),
+            (
+                "otherInnerClientAuthenticationCredentials={hidden}\n",
+                "otherInnerClientAuthenticationCredentials=******: expected {\"accessKey\"",
+            ),
+            (
+                "messageStorePlugIn=org.apache.rocketmq.tieredstore.TieredMessageStore\n",
+                "messageStorePlugIn=org.apache.rocketmq.tieredstore.TieredMessageStore: plug-ins",
+            ),
+            (
+                "messageDelayLevel=1s 5x\n",
+                "messageDelayLevel=1s 5x: expected delays",
+            ),
+            ("deleteWhen=4;25\n", "deleteWhen=4;25: expected hours"),
+            (
+                "defaultTopicQueueNums=0\n",
+                "defaultTopicQueueNums=0: must lie between 1 and 65536",
+            ),
+            ("brokerName=a b\n", "brokerName=a b: must be"),
+        ] {
+            let refusal = refusal(text);
+            assert!(refusal.starts_with(beginning), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_line_of_a_refused_value_is_found() {
+        let text = b"deleteWhen=4\n# c\nhaSlaveFallbehindMax=1\ndeleteWhen=25\n";
+        assert_eq!(line_of(text, "deleteWhen"), Some(4));
+        assert_eq!(line_of(text, "haMaxGapNotInSync"), Some(3));
+        assert_eq!(line_of(text, "brokerName"), None);
+    }
+
+    #[test]
+    fn the_environment_overrides_the_file() {
+        let (mut config, _) = read("brokerName=from-file\nlistenPort=1111\nbrokerIP1=10.0.0.1\n");
+        config
+            .apply_environment(|name| match name {
+                "ROCKETMQ_BROKER_NAME" => Some("from-environment".to_owned()),
+                "ROCKETMQ_BROKER_IP1" => Some("10.0.0.2".to_owned()),
+                _ => None,
+            })
+            .unwrap();
+        assert_eq!(config.broker_name, "from-environment");
+        assert_eq!(config.broker_ip1, "10.0.0.2");
+        assert_eq!(config.listen_port, 1111);
+        let bad = config
+            .apply_environment(|name| (name == "ROCKETMQ_LISTEN_PORT").then(|| "x".to_owned()));
+        assert!(
+            bad.unwrap_err()
+                .to_string()
+                .starts_with("environment ROCKETMQ_LISTEN_PORT: listenPort=x: expected")
+        );
+    }
+
+    #[test]
+    fn what_is_printed_reads_back_as_the_same() {
+        let (config, _) = read(
+            "brokerName=b\nnamesrvAddr=a:1;b:2\nmessageDelayLevel=1s 2s\nbrokerRole=SYNC_MASTER\n",
+        );
+        let (again, warnings) = read(&config.to_properties());
+        assert_eq!(again, config);
+        assert!(warnings.is_empty());
+    }
+
+    #[test]
+    fn what_is_in_force_is_filled_in_and_bent_into_its_range() {
+        let (config, _) = read(
+            "storePathRootDir=/data/store\nlistenPort=20911\nbrokerIP1=10.0.0.7\ndiskSpaceWarningLevelRatio=99\ndiskMaxUsedSpaceRatio=1\n",
+        );
+        let config = BrokerSettings::new(config).unwrap().effective_config();
+        assert_eq!(config.store_path_commit_log, "/data/store/commitlog");
+        assert_eq!(
+            (config.ha_listen_port, &*config.broker_ip2),
+            (20_912, "10.0.0.7")
+        );
+        let ratios = (
+            config.disk_space_warning_level_ratio,
+            config.disk_max_used_space_ratio,
+        );
+        assert_eq!(ratios, (90, 10));
+    }
+
+    #[test]
+    fn a_key_changed_by_request_changes_its_line_and_leaves_the_rest() {
+        let text = "# mine\nbrokerName = a\nhaSlaveFallbehindMax=1\nlist=x,\\\n  y\n";
+        let merged = merge_file(
+            text.as_bytes(),
+            [
+                ("brokerName", "b"),
+                ("haMaxGapNotInSync", "2"),
+                ("list", "z"),
+                ("new", "1"),
+            ],
+        )
+        .unwrap();
+        assert_eq!(
+            merged,
+            "# mine\nbrokerName=b\nhaMaxGapNotInSync=2\nlist=z\n\nnew=1\n"
+        );
+    }
+
+    #[test]
+    fn no_key_stands_twice() {
+        let mut names: Vec<&str> = KEYS
+            .iter()
+            .map(|k| k.name)
+            .chain(NOT_APPLICABLE.iter().map(|(k, _)| *k))
+            .chain(UNSUPPORTED_KEYS.iter().map(|(k, ..)| *k))
+            .chain(TUNING.iter().copied())
+            .collect();
+        let all = names.len();
+        names.sort_unstable();
+        names.dedup();
+        assert_eq!(names.len(), all);
+    }
+
+    #[test]
+    fn every_number_has_a_range_that_holds_its_default() {
+        for key in KEYS {
+            let is_number = matches!(key.type_name, "int" | "long");
+            assert_eq!(key.range.is_some(), is_number, "{}", key.name);
+            let default = key.out_of_range(&BrokerConfig::default());
+            assert_eq!(default, None, "{}", key.name);
+            let Some((low, high)) = key.range else {
+                continue;
+            };
+            for value in [low.checked_sub(1), high.checked_add(1)]
+                .into_iter()
+                .flatten()
+            {
+                let text = value.to_string();
+                // Some of these do not fit the type. Then they cannot be set at all.
+                if let Some(config) = key.parse(&text)
+                    && !CLAMPED_KEYS.contains(&key.name)
+                    && key.name != "brokerId"
+                {
+                    let error = BrokerSettings::new(config).unwrap_err().to_string();
+                    let says = format!("{}={text}: must lie between {low} and {high}", key.name);
+                    assert!(error.contains(&says), "{error}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn delay_levels() {
+        let seconds = |text: &str| {
+            parse_delay_levels(text).map(|l| l.iter().map(Duration::as_secs).collect::<Vec<_>>())
+        };
+        assert_eq!(seconds("1s 2m 3h 1d"), Some(vec![1, 120, 10_800, 86_400]));
+        assert_eq!(seconds(""), None);
+        assert_eq!(seconds("1"), None);
+        assert_eq!(seconds("s"), None);
+        assert_eq!(seconds("1s \u{e9}"), None);
+    }
+}

@@ -1,0 +1,115 @@
+//! The receipt handle of a popped message.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::queue::PopBatchId;
+use super::{PopQueueId, PopSource};
+
+/// The number that upstream gives to the revive queue of ordered groups.
+pub const ORDERED: i32 = 999;
+
+/// What a consumer sends back with each popped message (upstream `ExtraInfoUtil`). The fields are
+/// separated by blanks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReceiptHandle {
+    /// The batch.
+    pub batch: PopBatchId,
+    /// How long nobody else gets the messages of the batch, from the time at which it was popped.
+    pub invisible_ms: i64,
+    /// Only its value for ordered groups has a meaning.
+    pub revive_queue_id: i32,
+    /// The queue.
+    pub queue: PopQueueId,
+    /// The broker group that has the message. The name contains no blank.
+    pub broker_name: Box<str>,
+    /// The message's offset in the queue.
+    pub offset: i64,
+}
+
+impl fmt::Display for ReceiptHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            batch: PopBatchId { start, pop_time },
+            invisible_ms,
+            revive_queue_id,
+            queue: PopQueueId { source, id },
+            broker_name,
+            offset,
+        } = self;
+        let source = *source as u8;
+        write!(
+            f,
+            "{start} {pop_time} {invisible_ms} {revive_queue_id} {source} {broker_name} {id} {offset}"
+        )
+    }
+}
+
+/// The text is no handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidReceiptHandle;
+
+impl FromStr for ReceiptHandle {
+    type Err = InvalidReceiptHandle;
+
+    fn from_str(text: &str) -> Result<Self, InvalidReceiptHandle> {
+        fn next<'a, T: FromStr>(
+            parts: &mut impl Iterator<Item = &'a str>,
+        ) -> Result<T, InvalidReceiptHandle> {
+            let part = parts.next().ok_or(InvalidReceiptHandle)?;
+            part.parse().map_err(|_| InvalidReceiptHandle)
+        }
+        let parts = &mut text.split(' ');
+        let batch = PopBatchId {
+            start: next(parts)?,
+            pop_time: next(parts)?,
+        };
+        let (invisible_ms, revive_queue_id) = (next(parts)?, next(parts)?);
+        let source = match next::<u8>(parts)? {
+            0 => PopSource::Topic,
+            1 => PopSource::Retry,
+            2 => PopSource::RetryV2,
+            _ => return Err(InvalidReceiptHandle),
+        };
+        let broker_name = parts.next().ok_or(InvalidReceiptHandle)?.into();
+        let id = next(parts)?;
+        Ok(Self {
+            batch,
+            invisible_ms,
+            revive_queue_id,
+            queue: PopQueueId { source, id },
+            broker_name,
+            offset: next(parts)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handle_has_upstream_form() {
+        let text = "0 1795223598248 60000 0 1 broker-a 1 2";
+        let handle: ReceiptHandle = text.parse().unwrap();
+        assert_eq!(handle.to_string(), text);
+        assert_eq!(handle.queue.source, PopSource::Retry);
+        assert_eq!((handle.batch.start, handle.offset), (0, 2));
+        // A proxy adds the position in the log.
+        assert_eq!(format!("{text} 4711").parse(), Ok(handle));
+        for wrong in [
+            "",
+            "0",
+            "garbage",
+            "0 1 2 3 4 b 0 0",
+            "0 1 2 3 0 b 0",
+            "x 1 2 3 0 b 0 0",
+        ] {
+            assert_eq!(
+                wrong.parse::<ReceiptHandle>(),
+                Err(InvalidReceiptHandle),
+                "{wrong}"
+            );
+        }
+    }
+}

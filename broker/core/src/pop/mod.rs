@@ -1,0 +1,340 @@
+//! Messages that consumers have popped (5.x). A popped message is *on lease*: no other consumer
+//! gets it until it is acknowledged or its time is over. Then it goes to the group's retry topic.
+//!
+//! Every change is stored in a topic of its own before it is answered ([`record`]), so leases are
+//! replicated like messages. When a broker becomes master, it restores them from that topic.
+//! [`queue`] decides what happens to a lease.
+//!
+//! The committed offset of a group is the first message that is not acknowledged. So a consumer
+//! that continues with pulls, or on a broker of Apache, misses no message.
+
+pub mod handle;
+pub mod queue;
+pub mod record;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use tokio::sync::watch;
+
+use self::queue::{LeaseChange, QueueLeases};
+
+/// Where a popped message is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum PopSource {
+    /// In the topic itself.
+    Topic = 0,
+    /// In the group's retry topic for pops of this topic.
+    Retry = 1,
+    /// The same with the name that `enableRetryTopicV2` gives it.
+    RetryV2 = 2,
+}
+
+impl PopSource {
+    /// The name of the topic in which the messages are stored (upstream `KeyBuilder`).
+    pub fn topic<'a>(self, group: &str, topic: &'a str) -> Cow<'a, str> {
+        let separator = match self {
+            Self::Topic => return Cow::Borrowed(topic),
+            Self::Retry => '_',
+            Self::RetryV2 => '+',
+        };
+        Cow::Owned(format!(
+            "{RETRY_GROUP_TOPIC_PREFIX}{group}{separator}{topic}"
+        ))
+    }
+
+    /// The original topic of messages that are stored in this one.
+    pub fn original<'a>(self, group: &str, stored: &'a str) -> Option<&'a str> {
+        let separator = match self {
+            Self::Topic => return Some(stored),
+            Self::Retry => '_',
+            Self::RetryV2 => '+',
+        };
+        let rest = stored.strip_prefix(RETRY_GROUP_TOPIC_PREFIX)?;
+        rest.strip_prefix(group)?.strip_prefix(separator)
+    }
+}
+
+/// A queue from which a group pops messages of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PopQueueId {
+    /// Which topic it belongs to.
+    pub source: PopSource,
+    /// Its id there.
+    pub id: i32,
+}
+
+/// What one group has popped from one topic.
+#[derive(Debug)]
+pub struct GroupTopicLeases {
+    /// The consumer group.
+    pub group: Box<str>,
+    /// The topic.
+    pub topic: Box<str>,
+    book: Mutex<LeaseQueues>,
+}
+
+/// The queues of a [`GroupTopicLeases`].
+#[derive(Debug, Default)]
+pub struct LeaseQueues {
+    /// The leases by queue. A queue that nobody has popped from is missing.
+    pub queues: BTreeMap<PopQueueId, QueueLeases>,
+    /// Queues that a thread reads from disk at the moment, without the lock.
+    pub being_read: HashSet<PopQueueId>,
+    /// A consumer found only queues that were being read. It must be woken.
+    pub missed: bool,
+    /// When a consumer has last asked for messages, on the monotonic clock.
+    pub asked: Option<Duration>,
+    /// Set when this book is no longer used.
+    closed: bool,
+}
+
+impl GroupTopicLeases {
+    /// Locks the book. Returns `None` if it is no longer used, because the leases must be read
+    /// again from the log.
+    pub fn lock(&self) -> Option<MutexGuard<'_, LeaseQueues>> {
+        Some(self.book.lock()).filter(|book| !book.closed)
+    }
+}
+
+/// Leases while they are being read from the log.
+#[derive(Debug, Default)]
+pub struct LeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueueLeases>>);
+
+impl LeaseTableLoader {
+    /// Adds the content of a record, for the queues that `applies` accepts by group, topic and id.
+    /// Call this in the order of the log.
+    pub fn record(
+        &mut self,
+        body: &[u8],
+        mut applies: impl FnMut(&str, &str, PopQueueId) -> bool,
+    ) -> Result<(), record::MalformedLeaseRecord> {
+        record::read(body, |group, topic, queue, change| {
+            if !applies(group, topic, queue) {
+                return;
+            }
+            let queues = self.0.entry((group.into(), topic.into())).or_default();
+            if change == LeaseChange::CLEARED {
+                queues.remove(&queue);
+            } else {
+                queues.entry(queue).or_default().apply(&change);
+            }
+        })
+    }
+
+    /// All queues, with group and topic.
+    pub fn queues(&mut self) -> impl Iterator<Item = (&str, &str, PopQueueId, &mut QueueLeases)> {
+        self.0.iter_mut().flat_map(|((group, topic), queues)| {
+            queues
+                .iter_mut()
+                .map(|(id, queue)| (&**group, &**topic, *id, queue))
+        })
+    }
+}
+
+type LeasesByGroup = HashMap<Box<str>, HashMap<Box<str>, Arc<GroupTopicLeases>>>;
+
+/// All leases of this broker.
+#[derive(Debug)]
+pub struct PopLeaseTable {
+    /// By group, then by topic.
+    table: RwLock<LeasesByGroup>,
+    /// Whether the leases were read from the log.
+    known: watch::Sender<bool>,
+    /// Incremented each time the table is cleared. Leases that were read for an earlier value are
+    /// ignored.
+    era: Mutex<u64>,
+    /// Whether there are too many leases.
+    is_full: AtomicBool,
+    turn: AtomicU32,
+    alarm: ReviveAlarm,
+}
+
+impl Default for PopLeaseTable {
+    fn default() -> Self {
+        Self {
+            table: RwLock::default(),
+            known: watch::Sender::new(false),
+            era: Mutex::default(),
+            is_full: AtomicBool::new(false),
+            turn: AtomicU32::new(0),
+            alarm: ReviveAlarm::default(),
+        }
+    }
+}
+
+/// Wakes the thread that looks after leases.
+#[derive(Debug, Default)]
+struct ReviveAlarm {
+    /// The time for which the thread waits, in ms since 1970; 0 if it must not wait.
+    at: Mutex<i64>,
+    changed: Condvar,
+}
+
+impl PopLeaseTable {
+    /// What this group has popped from this topic.
+    pub fn open(&self, group: &str, topic: &str) -> Arc<GroupTopicLeases> {
+        if let Some(known) = self.find(group, topic) {
+            return known;
+        }
+        let mut table = self.table.write();
+        let topics = table.entry(group.into()).or_default();
+        let new = || {
+            Arc::new(GroupTopicLeases {
+                group: group.into(),
+                topic: topic.into(),
+                book: Mutex::default(),
+            })
+        };
+        Arc::clone(topics.entry(topic.into()).or_insert_with(new))
+    }
+
+    /// The same if the group has popped from the topic.
+    pub fn find(&self, group: &str, topic: &str) -> Option<Arc<GroupTopicLeases>> {
+        let table = self.table.read();
+        table.get(group)?.get(topic).cloned()
+    }
+
+    /// All groups and topics.
+    pub fn all(&self) -> Vec<Arc<GroupTopicLeases>> {
+        let table = self.table.read();
+        table.values().flat_map(HashMap::values).cloned().collect()
+    }
+
+    /// Removes the leases of a group on a topic if `is_done` allows it. The committed offsets then
+    /// say everything.
+    pub fn remove_if(
+        &self,
+        consumption: &GroupTopicLeases,
+        is_done: impl FnOnce(&LeaseQueues) -> bool,
+    ) {
+        let mut table = self.table.write();
+        let mut book = consumption.book.lock();
+        if !book.closed && is_done(&book) {
+            book.closed = true;
+            if let Some(topics) = table.get_mut(&consumption.group) {
+                topics.remove(&consumption.topic);
+                if topics.is_empty() {
+                    table.remove(&consumption.group);
+                }
+            }
+        }
+    }
+
+    /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
+    pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
+        // Leases that are being read may include these queues, so they are read again.
+        *self.era.lock() += 1;
+        for consumption in self.all() {
+            let GroupTopicLeases { group, topic, book } = &*consumption;
+            book.lock()
+                .queues
+                .retain(|id, _| !is_deleted(group, topic, *id));
+        }
+    }
+
+    /// Whether the leases were read from the log.
+    pub fn is_loaded(&self) -> bool {
+        *self.known.borrow()
+    }
+
+    /// Waits until the leases are read from the log.
+    pub async fn wait_loaded(&self) {
+        // The sender cannot be dropped during this call.
+        let _ = self.known.subscribe().wait_for(|known| *known).await;
+    }
+
+    /// Clears the table, because the log may change without it. Returns the value that
+    /// [`Self::replace`] needs.
+    pub fn invalidate(&self) -> u64 {
+        let mut era = self.era.lock();
+        *era += 1;
+        self.known.send_replace(false);
+        let table = std::mem::take(&mut *self.table.write());
+        for consumption in table.values().flat_map(HashMap::values) {
+            consumption.book.lock().closed = true;
+        }
+        self.wake_reviver();
+        *era
+    }
+
+    /// Sets leases that were read from the log. Returns false if the table was cleared since `era`.
+    pub fn replace(&self, reading: LeaseTableLoader, era: u64) -> bool {
+        let current = self.era.lock();
+        if *current != era {
+            return false;
+        }
+        let mut table = LeasesByGroup::new();
+        for ((group, topic), queues) in reading.0 {
+            let consumption = GroupTopicLeases {
+                group: group.clone(),
+                topic: topic.clone(),
+                book: Mutex::new(LeaseQueues {
+                    queues,
+                    ..LeaseQueues::default()
+                }),
+            };
+            let topics = table.entry(group).or_default();
+            topics.insert(topic, Arc::new(consumption));
+        }
+        // A pop that came before may have made an entry.
+        let before = std::mem::replace(&mut *self.table.write(), table);
+        for consumption in before.values().flat_map(HashMap::values) {
+            consumption.book.lock().closed = true;
+        }
+        self.known.send_replace(true);
+        true
+    }
+
+    /// A number for each pop, so that they begin with different queues.
+    pub fn next_round_robin(&self) -> u32 {
+        self.turn.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Whether there are so many leases that no message is handed out.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::is_full`].
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Tells the thread that a lease ends at this time.
+    pub fn schedule_expiry(&self, until: i64) {
+        let mut at = self.alarm.at.lock();
+        if until < *at {
+            *at = until;
+            self.alarm.changed.notify_all();
+        }
+    }
+
+    /// Wakes the thread at once.
+    pub fn wake_reviver(&self) {
+        self.schedule_expiry(0);
+    }
+
+    /// Announces that the thread will wait until this time. Call this before looking for the next
+    /// lease that ends, so that no later change is missed.
+    pub fn set_alarm(&self, at: i64) {
+        *self.alarm.at.lock() = at;
+    }
+
+    /// Waits until the time of the alarm, but not longer than `most`.
+    pub fn wait(&self, now: i64, most: Duration) {
+        let mut at = self.alarm.at.lock();
+        let rest = Duration::from_millis(u64::try_from(*at - now).unwrap_or(0));
+        if !rest.is_zero() {
+            self.alarm.changed.wait_for(&mut at, rest.min(most));
+        }
+    }
+}

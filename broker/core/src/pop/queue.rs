@@ -1,0 +1,506 @@
+//! The leases of one queue as plain data: no clock, no lock, no file.
+//!
+//! The functions that decide take `&self` and return a [`LeaseChange`]. The caller stores it in the
+//! log and passes it to [`QueueLeases::apply`], which is also how a new master restores the leases.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Most messages in a batch, as in upstream. Each has one bit in [`LeasedBatch::open`].
+pub const MAX_BATCH: usize = 32;
+/// Limit of entries in [`QueueLeases::moved`]. Further ones are joined with the last one.
+const MAX_MOVED: usize = 16;
+
+/// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PopBatchId {
+    /// Queue offset of the first message.
+    pub start: i64,
+    /// When the batch was handed out, in ms since 1970.
+    pub pop_time: i64,
+}
+
+/// Messages that were handed out together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeasedBatch {
+    /// Nobody else gets the messages before this time, in ms since 1970.
+    pub until: i64,
+    /// A bit for each message that is not acknowledged.
+    pub open: u32,
+    /// The distances of the messages from the first one. Empty if they follow each other.
+    pub distances: Box<[u32]>,
+    /// Set if the queue is consumed in order.
+    pub order: Option<Box<OrderedBatchInfo>>,
+}
+
+/// What a batch of an ordered queue has in addition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OrderedBatchInfo {
+    /// Chosen by the consumer. It repeats the id if it did not get the response.
+    pub attempt: Box<str>,
+    /// How many times each message was handed out before. Empty if never.
+    pub repeats: Box<[u16]>,
+}
+
+impl LeasedBatch {
+    /// A batch with these messages, whose offsets must ascend. Returns `None` if there are none or
+    /// too many.
+    pub fn new(offsets: &[i64], until: i64, order: Option<OrderedBatchInfo>) -> Option<Self> {
+        let first = *offsets.first()?;
+        let distances: Result<Box<[u32]>, _> = offsets
+            .iter()
+            .map(|offset| u32::try_from(offset - first))
+            .collect();
+        let distances = distances.ok()?;
+        let open = match offsets.len() {
+            MAX_BATCH => u32::MAX,
+            count if count < MAX_BATCH => (1 << count) - 1,
+            _ => return None,
+        };
+        let follow = (0..).zip(&distances).all(|(at, distance)| at == *distance);
+        Some(Self {
+            until,
+            open,
+            distances: if follow { Box::default() } else { distances },
+            order: order.map(Box::new),
+        })
+    }
+
+    fn offset(&self, start: i64, bit: usize) -> i64 {
+        let distance = self.distances.get(bit).copied();
+        start + distance.map_or(bit as i64, i64::from)
+    }
+
+    /// The messages that are not acknowledged, each with its bit.
+    pub fn messages(&self, start: i64) -> impl Iterator<Item = (usize, i64)> {
+        (0..MAX_BATCH)
+            .filter(|bit| self.open & 1 << bit != 0)
+            .map(move |bit| (bit, self.offset(start, bit)))
+    }
+
+    fn first(&self, start: i64) -> i64 {
+        self.offset(start, self.open.trailing_zeros() as usize)
+    }
+
+    fn bit(&self, start: i64, offset: i64) -> Option<usize> {
+        let mut messages = self.messages(start);
+        messages.find_map(|(bit, at)| (at == offset).then_some(bit))
+    }
+
+    fn repeats(&self, bit: usize) -> u16 {
+        let order = self.order.as_deref();
+        order
+            .and_then(|order| order.repeats.get(bit))
+            .copied()
+            .unwrap_or(0)
+    }
+}
+
+/// A change of a queue's leases, as it is stored in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseChange {
+    /// Everything before is void: the offset was reset, or a complete list of the leases follows.
+    Restarted {
+        /// The next message to hand out.
+        next: i64,
+    },
+    /// Messages were handed out.
+    Leased {
+        /// The batch.
+        id: PopBatchId,
+        /// Its messages.
+        batch: LeasedBatch,
+        /// The next message to hand out.
+        next: i64,
+    },
+    /// Messages were acknowledged, or copied to another topic.
+    Released {
+        /// Their batch.
+        id: PopBatchId,
+        /// Their bits.
+        messages: u32,
+    },
+}
+
+impl LeaseChange {
+    /// Leaves a queue as if nobody had popped from it.
+    pub const CLEARED: Self = Self::Restarted { next: 0 };
+}
+
+/// What an ordered queue has for a consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OrderedPopDecision {
+    /// The messages from this offset on.
+    Next(i64),
+    /// Messages that were handed out before, with the number of times.
+    Again(Vec<(i64, u16)>),
+    /// Nothing, because another consumer has messages of the queue.
+    Taken,
+}
+
+/// Messages whose lease has ended.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ExpiredLeases {
+    /// The messages of queues without an order, by batch.
+    pub batches: Vec<(PopBatchId, Vec<i64>)>,
+    /// Messages of an ordered queue are available again.
+    pub is_free: bool,
+}
+
+/// The leases of one queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueLeases {
+    /// The first message that was never handed out.
+    next: i64,
+    batches: BTreeMap<PopBatchId, LeasedBatch>,
+    /// The batches by the end of their leases. Those of ordered queues are removed when the lease
+    /// has ended.
+    due: BTreeSet<(i64, PopBatchId)>,
+    /// Messages that were copied to another topic while the copies are not safe: end of the copies
+    /// in the log, and the lowest offset.
+    moved: VecDeque<(u64, i64)>,
+}
+
+impl QueueLeases {
+    /// A queue without leases.
+    pub fn new(next: i64) -> Self {
+        Self {
+            next,
+            ..Self::default()
+        }
+    }
+
+    /// The next message to hand out.
+    pub fn next(&self) -> i64 {
+        self.next
+    }
+
+    /// Number of batches that are not completely acknowledged.
+    pub fn batches(&self) -> usize {
+        self.batches.len()
+    }
+
+    /// Whether copies of messages are not safe yet, see [`Self::moved`].
+    pub fn has_moved(&self) -> bool {
+        !self.moved.is_empty()
+    }
+
+    /// Whether no message is on lease, and all copies are safe.
+    pub fn is_idle(&self) -> bool {
+        self.batches.is_empty() && self.moved.is_empty()
+    }
+
+    /// Number of messages on lease.
+    pub fn messages(&self) -> u64 {
+        self.batches
+            .values()
+            .map(|batch| u64::from(batch.open.count_ones()))
+            .sum()
+    }
+
+    /// All messages before this offset are acknowledged, or safe in another topic. This is the
+    /// offset to commit.
+    pub fn committable_offset(&self) -> i64 {
+        let mut floor = self.next;
+        for (id, batch) in &self.batches {
+            if id.start >= floor {
+                break;
+            }
+            floor = floor.min(batch.first(id.start));
+        }
+        self.moved
+            .iter()
+            .map(|(_, lowest)| *lowest)
+            .fold(floor, i64::min)
+    }
+
+    /// Whether the message was handed out and is not on lease any more.
+    pub fn has_ended(&self, offset: i64) -> bool {
+        let mut batches = self.batches.iter();
+        offset < self.next && !batches.any(|(id, batch)| batch.bit(id.start, offset).is_some())
+    }
+
+    /// When the next lease ends.
+    pub fn next_expiry(&self) -> Option<i64> {
+        self.due.first().map(|(until, _)| *until)
+    }
+
+    /// Hands out messages. `next` is the offset behind the last one that was looked at.
+    pub fn lease(
+        &self,
+        offsets: &[i64],
+        next: i64,
+        (pop_time, until): (i64, i64),
+        order: Option<OrderedBatchInfo>,
+    ) -> Option<LeaseChange> {
+        let start = *offsets.first()?;
+        Some(LeaseChange::Leased {
+            id: self.free_id(start, pop_time),
+            batch: LeasedBatch::new(offsets, until, order)?,
+            next: next.max(self.next),
+        })
+    }
+
+    fn free_id(&self, start: i64, pop_time: i64) -> PopBatchId {
+        let mut id = PopBatchId { start, pop_time };
+        while self.batches.contains_key(&id) {
+            id.pop_time += 1;
+        }
+        id
+    }
+
+    /// Acknowledges a message. Returns `None` if it is not on lease in this batch.
+    pub fn release(&self, id: PopBatchId, offset: i64) -> Option<LeaseChange> {
+        let bit = self.batches.get(&id)?.bit(id.start, offset)?;
+        Some(LeaseChange::Released {
+            id,
+            messages: 1 << bit,
+        })
+    }
+
+    /// Changes the end of a message's lease. The message gets a batch of its own, so the old id is
+    /// void. Returns `None` if the message is not on lease in this batch.
+    pub fn extend(
+        &self,
+        id: PopBatchId,
+        offset: i64,
+        (pop_time, until): (i64, i64),
+    ) -> Option<(PopBatchId, [LeaseChange; 2])> {
+        let batch = self.batches.get(&id)?;
+        let bit = batch.bit(id.start, offset)?;
+        let order = batch.order.as_deref().map(|order| OrderedBatchInfo {
+            attempt: order.attempt.clone(),
+            repeats: Box::new([batch.repeats(bit)]),
+        });
+        let released = LeaseChange::Released {
+            id,
+            messages: 1 << bit,
+        };
+        let new = self.free_id(offset, pop_time);
+        let leased = LeaseChange::Leased {
+            id: new,
+            batch: LeasedBatch::new(&[offset], until, order)?,
+            next: self.next,
+        };
+        Some((new, [released, leased]))
+    }
+
+    /// Changes the end of the leases of a whole batch, which keeps its id. Returns `None` if it is
+    /// completely acknowledged.
+    pub fn renew(&self, id: PopBatchId, until: i64) -> Option<LeaseChange> {
+        let batch = self.batches.get(&id)?.clone();
+        Some(LeaseChange::Leased {
+            id,
+            batch: LeasedBatch { until, ..batch },
+            next: self.next,
+        })
+    }
+
+    /// What the queue has for a consumer that reads it in order. While messages are on lease, only
+    /// the consumer that repeats its last attempt gets them.
+    pub fn next_ordered(&self, attempt: &str, now: i64) -> OrderedPopDecision {
+        if self.batches.is_empty() {
+            return OrderedPopDecision::Next(self.next);
+        }
+        let is_taken = self.batches.values().any(|batch| batch.until > now);
+        let repeats = |batch: &LeasedBatch| {
+            let order = batch.order.as_deref();
+            !attempt.is_empty() && order.is_some_and(|order| *order.attempt == *attempt)
+        };
+        if is_taken && !self.batches.values().any(repeats) {
+            return OrderedPopDecision::Taken;
+        }
+        let more = u16::from(!is_taken);
+        let mut messages: Vec<(i64, u16)> = self
+            .batches
+            .iter()
+            .flat_map(|(id, batch)| {
+                let messages = batch.messages(id.start);
+                messages.map(|(bit, at)| (at, batch.repeats(bit).saturating_add(more)))
+            })
+            .collect();
+        messages.sort_unstable();
+        messages.truncate(MAX_BATCH);
+        OrderedPopDecision::Again(messages)
+    }
+
+    /// Messages of an ordered queue whose last attempt has ended, by batch: they were handed out
+    /// again `max_retries` times.
+    pub fn exhausted(
+        &self,
+        now: i64,
+        max_retries: i32,
+    ) -> impl Iterator<Item = (PopBatchId, Vec<i64>)> {
+        self.batches
+            .iter()
+            .filter(move |(_, batch)| batch.until <= now)
+            .filter_map(move |(id, batch)| {
+                let offsets: Vec<i64> = batch
+                    .messages(id.start)
+                    .filter(|(bit, _)| i32::from(batch.repeats(*bit)) >= max_retries)
+                    .map(|(_, offset)| offset)
+                    .collect();
+                (!offsets.is_empty()).then_some((*id, offsets))
+            })
+    }
+
+    /// Messages whose lease has ended, until about `most` are found.
+    pub fn expired(&mut self, now: i64, most: usize) -> ExpiredLeases {
+        let mut expired = ExpiredLeases::default();
+        let (mut found, mut free) = (0, Vec::new());
+        for entry in &self.due {
+            let (until, id) = *entry;
+            if until > now || found >= most {
+                break;
+            }
+            let Some(batch) = self.batches.get(&id) else {
+                continue;
+            };
+            if batch.order.is_some() {
+                free.push(*entry);
+                continue;
+            }
+            let messages: Vec<i64> = batch.messages(id.start).map(|(_, at)| at).collect();
+            found += messages.len();
+            expired.batches.push((id, messages));
+        }
+        expired.is_free = !free.is_empty();
+        for entry in free {
+            self.due.remove(&entry);
+        }
+        expired
+    }
+
+    /// Notes that messages were copied to another topic. Their offsets count as open until the log
+    /// is safe up to `end`, the end of the copies. Without this, a power cut could lose the copies
+    /// but not the committed offset.
+    pub fn moved(&mut self, lowest: i64, end: u64) {
+        let is_full = self.moved.len() >= MAX_MOVED;
+        match self.moved.back_mut() {
+            Some(last) if is_full => {
+                *last = (last.0.max(end), last.1.min(lowest));
+            }
+            _ => self.moved.push_back((end, lowest)),
+        }
+    }
+
+    /// Notes that the log is safe up to this position.
+    pub fn mark_durable(&mut self, safe: u64) {
+        while self.moved.pop_front_if(|(end, _)| *end <= safe).is_some() {}
+    }
+
+    /// Skips messages that no consumer of the group wants.
+    pub fn advance(&mut self, next: i64) {
+        self.next = self.next.max(next);
+    }
+
+    /// Skips everything before this offset, because another consumer of the group has committed it.
+    pub fn skip_to(&mut self, offset: i64) {
+        let before = self.batches.range(
+            ..PopBatchId {
+                start: offset,
+                pop_time: i64::MIN,
+            },
+        );
+        let done: Vec<(PopBatchId, u32)> = before
+            .map(|(id, batch)| {
+                let messages = batch.messages(id.start).filter(|(_, at)| *at < offset);
+                (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
+            })
+            .collect();
+        for (id, messages) in done {
+            self.take(id, messages);
+        }
+        self.moved.retain(|(_, lowest)| *lowest >= offset);
+        self.next = self.next.max(offset);
+    }
+
+    /// Removes leases on messages that the queue no longer has, because the log has lost its end.
+    pub fn truncate(&mut self, end: i64) {
+        if self.next <= end {
+            return;
+        }
+        self.next = end;
+        let lost: Vec<(PopBatchId, u32)> = self
+            .batches
+            .iter()
+            .map(|(id, batch)| {
+                let messages = batch.messages(id.start).filter(|(_, at)| *at >= end);
+                (*id, messages.fold(0, |bits, (bit, _)| bits | 1 << bit))
+            })
+            .collect();
+        for (id, messages) in lost {
+            self.take(id, messages);
+        }
+    }
+
+    /// Whether the queue was last read in order.
+    pub fn is_ordered(&self) -> bool {
+        let first = self.batches.values().next();
+        first.is_some_and(|batch| batch.order.is_some())
+    }
+
+    /// The queue is no longer read in order, so its messages go to the retry topic when their lease
+    /// has ended.
+    pub fn forget_order(&mut self) {
+        for (id, batch) in &mut self.batches {
+            if batch.order.take().is_some() {
+                self.due.insert((batch.until, *id));
+            }
+        }
+    }
+
+    /// The changes that lead to these leases from nothing.
+    pub fn summary(&self) -> impl Iterator<Item = LeaseChange> {
+        let batches = self.batches.iter().map(|(id, batch)| LeaseChange::Leased {
+            id: *id,
+            batch: batch.clone(),
+            next: self.next,
+        });
+        std::iter::once(LeaseChange::Restarted { next: self.next }).chain(batches)
+    }
+
+    /// Carries out a change. Parts that do not fit, for example an acknowledgement that comes
+    /// twice, have no effect.
+    pub fn apply(&mut self, change: &LeaseChange) {
+        match change {
+            LeaseChange::Restarted { next } => *self = Self::new(*next),
+            LeaseChange::Leased { id, batch, next } => {
+                if batch.order.is_some() {
+                    // A message of an ordered queue is handed out again while its last batch is
+                    // still here.
+                    for (_, offset) in batch.messages(id.start) {
+                        self.lose(offset);
+                    }
+                }
+                self.next = self.next.max(*next);
+                if let Some(before) = self.batches.insert(*id, batch.clone()) {
+                    self.due.remove(&(before.until, *id));
+                }
+                self.due.insert((batch.until, *id));
+            }
+            LeaseChange::Released { id, messages } => self.take(*id, *messages),
+        }
+    }
+
+    fn take(&mut self, id: PopBatchId, messages: u32) {
+        if let Some(batch) = self.batches.get_mut(&id) {
+            batch.open &= !messages;
+            if batch.open == 0 {
+                let until = batch.until;
+                self.due.remove(&(until, id));
+                self.batches.remove(&id);
+            }
+        }
+    }
+
+    /// Removes the lease on a message that is no longer in the log.
+    pub fn lose(&mut self, offset: i64) {
+        let found = self.batches.iter().find_map(|(id, batch)| {
+            let bit = batch.bit(id.start, offset)?;
+            Some((*id, 1 << bit))
+        });
+        if let Some((id, messages)) = found {
+            self.take(id, messages);
+        }
+    }
+}

@@ -1,0 +1,597 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::queue::*;
+use super::record::{LeaseRecordWriter, MalformedLeaseRecord, read};
+use super::*;
+
+const TOPIC: PopQueueId = PopQueueId {
+    source: PopSource::Topic,
+    id: 0,
+};
+const RETRY: PopQueueId = PopQueueId {
+    source: PopSource::Retry,
+    id: 0,
+};
+const INVISIBLE: i64 = 1_000;
+
+fn leased(queue: &mut QueueLeases, offsets: &[i64], next: i64, now: i64) -> PopBatchId {
+    let change = queue.lease(offsets, next, (now, now + INVISIBLE), None);
+    let change = change.unwrap();
+    queue.apply(&change);
+    match change {
+        LeaseChange::Leased { id, .. } => id,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn release(queue: &mut QueueLeases, id: PopBatchId, offset: i64) -> bool {
+    let change = queue.release(id, offset);
+    change.iter().for_each(|change| queue.apply(change));
+    change.is_some()
+}
+
+#[test]
+fn the_floor_is_the_first_message_that_is_not_acknowledged() {
+    let mut queue = QueueLeases::new(10);
+    let first = leased(&mut queue, &[10, 12, 15], 16, 0);
+    let second = leased(&mut queue, &[16, 17], 20, 0);
+    assert_eq!(
+        (queue.next(), queue.committable_offset(), queue.messages()),
+        (20, 10, 5)
+    );
+    assert!(!release(&mut queue, first, 11), "it was filtered out");
+    assert!(release(&mut queue, first, 10));
+    assert!(!release(&mut queue, first, 10), "twice");
+    assert_eq!(queue.committable_offset(), 12);
+    assert!(release(&mut queue, second, 16));
+    // The lease of this message gets longer, and its old id is void.
+    let (longer, changes) = queue.extend(first, 12, (500, 5_000)).unwrap();
+    changes.iter().for_each(|change| queue.apply(change));
+    assert!(!release(&mut queue, first, 12));
+    assert!(release(&mut queue, first, 15));
+    assert_eq!(
+        (queue.committable_offset(), queue.next_expiry()),
+        (12, Some(INVISIBLE))
+    );
+    assert!(release(&mut queue, longer, 12));
+    assert_eq!(queue.committable_offset(), 17);
+    assert!(release(&mut queue, second, 17));
+    assert!(queue.is_idle());
+    assert_eq!(
+        (queue.committable_offset(), queue.next_expiry()),
+        (20, None)
+    );
+}
+
+#[test]
+fn a_copied_message_holds_the_floor_until_its_copy_is_safe() {
+    let mut queue = QueueLeases::new(0);
+    let id = leased(&mut queue, &[0, 1], 2, 0);
+    assert_eq!(queue.expired(INVISIBLE - 1, 9), ExpiredLeases::default());
+    let expired = queue.expired(INVISIBLE, 9);
+    assert_eq!(expired.batches, [(id, vec![0, 1])]);
+    queue.apply(&LeaseChange::Released { id, messages: 3 });
+    queue.moved(0, 700);
+    queue.mark_durable(699);
+    assert_eq!((queue.committable_offset(), queue.is_idle()), (0, false));
+    queue.mark_durable(700);
+    assert_eq!((queue.committable_offset(), queue.is_idle()), (2, true));
+    for end in 0..100 {
+        queue.moved(end, end as u64);
+    }
+    assert!(queue.committable_offset() == 0 && queue != QueueLeases::new(2));
+    queue.mark_durable(99);
+    assert_eq!(queue, QueueLeases::new(2));
+}
+
+#[test]
+fn what_others_have_consumed_or_the_log_has_lost_is_no_longer_on_lease() {
+    let mut queue = QueueLeases::new(0);
+    let first = leased(&mut queue, &[0, 1, 2, 3], 4, 0);
+    leased(&mut queue, &[4, 5], 6, 0);
+    queue.skip_to(2);
+    assert_eq!((queue.committable_offset(), queue.messages()), (2, 4));
+    assert!(release(&mut queue, first, 3));
+    queue.skip_to(9);
+    assert_eq!(queue, QueueLeases::new(9));
+    leased(&mut queue, &[9, 10], 11, 0);
+    queue.truncate(10);
+    assert_eq!((queue.next(), queue.messages()), (10, 1));
+}
+
+#[test]
+fn an_ordered_queue_is_taken_until_its_messages_are_acknowledged_or_free() {
+    let mut queue = QueueLeases::new(0);
+    assert_eq!(queue.next_ordered("a", 0), OrderedPopDecision::Next(0));
+    let order = |attempt: &str, repeats: &[u16]| {
+        Some(OrderedBatchInfo {
+            attempt: attempt.into(),
+            repeats: repeats.into(),
+        })
+    };
+    let change = queue.lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
+    queue.apply(&change.unwrap());
+    assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Taken);
+    assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Taken);
+    // The consumer did not get the response.
+    let again = vec![(0, 0), (1, 0), (2, 0)];
+    assert_eq!(queue.next_ordered("a", 1), OrderedPopDecision::Again(again));
+    let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
+    queue.apply(&change.unwrap());
+    let (old, new) = (
+        PopBatchId {
+            start: 0,
+            pop_time: 0,
+        },
+        PopBatchId {
+            start: 0,
+            pop_time: 1,
+        },
+    );
+    assert!(!release(&mut queue, old, 0), "only the new answer counts");
+    assert!(release(&mut queue, new, 1));
+    // The first message gets more time, so the queue stays taken.
+    let (_, changes) = queue.extend(new, 0, (2, 3 * INVISIBLE)).unwrap();
+    changes.iter().for_each(|change| queue.apply(change));
+    let expired = queue.expired(INVISIBLE, 9);
+    assert!(expired.is_free && expired.batches.is_empty());
+    assert_eq!(
+        queue.next_ordered("b", INVISIBLE),
+        OrderedPopDecision::Taken
+    );
+    assert_eq!(
+        queue.next_ordered("b", 3 * INVISIBLE),
+        OrderedPopDecision::Again(vec![(0, 1), (2, 1)])
+    );
+    // The group is no longer ordered.
+    queue.forget_order();
+    assert_eq!(queue.expired(3 * INVISIBLE, 9).batches.len(), 2);
+}
+
+#[test]
+fn records_are_read_back_and_damaged_ones_are_refused() {
+    let id = PopBatchId {
+        start: 7,
+        pop_time: 1_797_550_880_095,
+    };
+    let batch = |offsets: &[i64], order| LeasedBatch::new(offsets, 99, order).unwrap();
+    let order = OrderedBatchInfo {
+        attempt: "attempt".into(),
+        repeats: Box::new([0, 3]),
+    };
+    let changes = [
+        ("G", "T", TOPIC, LeaseChange::Restarted { next: 7 }),
+        (
+            "G",
+            "T",
+            RETRY,
+            LeaseChange::Leased {
+                id,
+                batch: batch(&[7, 9, 700], None),
+                next: 701,
+            },
+        ),
+        (
+            "G",
+            "U",
+            TOPIC,
+            LeaseChange::Leased {
+                id,
+                batch: batch(&[7, 8], Some(order)),
+                next: 9,
+            },
+        ),
+        ("H", "U", TOPIC, LeaseChange::Released { id, messages: 5 }),
+    ];
+    let mut writer = LeaseRecordWriter::default();
+    for (group, topic, queue, change) in &changes {
+        writer.push(group, topic, *queue, change);
+    }
+    let body = writer.take();
+    let mut found = Vec::new();
+    let whole = read(&body, |group, topic, queue, change| {
+        found.push((group.to_owned(), topic.to_owned(), queue, change));
+    });
+    assert_eq!(whole, Ok(()));
+    let expected = changes.map(|(group, topic, q, c)| (group.to_owned(), topic.to_owned(), q, c));
+    assert_eq!(found, expected);
+    assert!(writer.is_empty());
+    for cut in 1..body.len() {
+        // Some cuts lie between two changes.
+        let _ = read(&body[..cut], |_, _, _, _| {});
+    }
+    assert_eq!(read(b"", |_, _, _, _| {}), Err(MalformedLeaseRecord));
+    for at in 0..body.len() {
+        let mut damaged = body.clone();
+        damaged[at] ^= 0x95;
+        let mut queue = QueueLeases::default();
+        let _ = read(&damaged, |_, _, _, change| queue.apply(&change));
+        let _ = (queue.committable_offset(), queue.expired(i64::MAX, 99));
+    }
+}
+
+#[test]
+fn the_retry_topic_of_a_pop_names_group_and_topic() {
+    assert_eq!(PopSource::Retry.topic("G", "T"), "%RETRY%G_T");
+    assert_eq!(PopSource::RetryV2.topic("G", "T"), "%RETRY%G+T");
+    for source in [PopSource::Topic, PopSource::Retry, PopSource::RetryV2] {
+        let stored = source.topic("a_b", "c_d").into_owned();
+        assert_eq!(source.original("a_b", &stored), Some("c_d"));
+    }
+    assert_eq!(PopSource::Retry.original("G", "T"), None);
+}
+
+#[test]
+fn leases_are_void_when_they_must_be_read_again() {
+    let leases = PopLeaseTable::default();
+    let late = leases.invalidate();
+    let era = leases.invalidate();
+    assert!(!leases.replace(LeaseTableLoader::default(), late));
+    assert!(leases.replace(LeaseTableLoader::default(), era) && leases.is_loaded());
+    let consumption = leases.open("G", "T");
+    assert!(consumption.lock().is_some());
+    assert!(Arc::ptr_eq(&consumption, &leases.open("G", "T")));
+    leases.remove_if(&consumption, |_| false);
+    assert!(leases.find("G", "T").is_some());
+    leases.remove_if(&consumption, |_| true);
+    assert!(consumption.lock().is_none() && leases.find("G", "T").is_none());
+    let consumption = leases.open("G", "T");
+    leases.invalidate();
+    assert!(consumption.lock().is_none() && !leases.is_loaded());
+}
+
+#[test]
+fn a_million_messages_on_lease_need_little_memory() {
+    let mut queue = QueueLeases::new(0);
+    for batch in 0..31_250 {
+        let offsets: Vec<i64> = (batch * 32..(batch + 1) * 32).collect();
+        leased(&mut queue, &offsets, (batch + 1) * 32, batch);
+    }
+    assert_eq!((queue.messages(), queue.batches()), (1_000_000, 31_250));
+    // Each batch is in two ordered maps, whose nodes are at least half full.
+    let entry = size_of::<(PopBatchId, LeasedBatch)>() + size_of::<(i64, PopBatchId)>();
+    assert!(entry <= 88, "{entry} bytes");
+}
+
+// A model of one group that pops from one queue, with acknowledgements, longer leases, expiry,
+// crashes that lose the end of the log, and changes of the master. A simple model knows what each
+// message is.
+
+/// What the log has.
+enum SimLogRecord {
+    /// A message and its queue.
+    Message(PopQueueId, u32),
+    Leases(Vec<u8>),
+}
+
+/// A stored message: its queue and its offset there.
+type MessagePosition = (PopQueueId, i64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ModelLeaseState {
+    Free,
+    /// On lease until this time.
+    Leased(i64),
+    Done,
+}
+
+/// What a consumer holds.
+struct HeldLease {
+    place: MessagePosition,
+    batch: PopBatchId,
+    message: u32,
+}
+
+struct LeaseSimulation {
+    random: u64,
+    now: i64,
+    log: Vec<SimLogRecord>,
+    /// Everything before this position survives a crash.
+    safe: usize,
+    queues: BTreeMap<PopQueueId, QueueLeases>,
+    /// The committed offsets in the file.
+    saved: BTreeMap<PopQueueId, i64>,
+    /// Position in the log from which the leases are read.
+    begin: usize,
+    simple: BTreeMap<MessagePosition, ModelLeaseState>,
+    /// Messages that a consumer has acknowledged at least once, or that nobody wants.
+    done: BTreeSet<u32>,
+    held: Vec<HeldLease>,
+}
+
+impl LeaseSimulation {
+    fn new(seed: u64) -> Self {
+        Self {
+            random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            now: 1,
+            log: Vec::new(),
+            safe: 0,
+            queues: BTreeMap::from([(TOPIC, QueueLeases::new(0)), (RETRY, QueueLeases::new(0))]),
+            saved: BTreeMap::from([(TOPIC, 0), (RETRY, 0)]),
+            begin: 0,
+            simple: BTreeMap::new(),
+            done: BTreeSet::new(),
+            held: Vec::new(),
+        }
+    }
+
+    fn below(&mut self, limit: usize) -> usize {
+        self.random ^= self.random << 13;
+        self.random ^= self.random >> 7;
+        self.random ^= self.random << 17;
+        (self.random % limit as u64) as usize
+    }
+
+    fn content(&self, queue: PopQueueId) -> Vec<u32> {
+        let of_queue = |item: &SimLogRecord| match item {
+            SimLogRecord::Message(id, message) if *id == queue => Some(*message),
+            _ => None,
+        };
+        self.log.iter().filter_map(of_queue).collect()
+    }
+
+    fn put(&mut self, queue: PopQueueId, message: u32) {
+        let offset = self.content(queue).len() as i64;
+        self.log.push(SimLogRecord::Message(queue, message));
+        self.simple.insert((queue, offset), ModelLeaseState::Free);
+    }
+
+    /// Stores the changes and carries them out.
+    fn change(&mut self, queue: PopQueueId, changes: &[LeaseChange]) {
+        let mut writer = LeaseRecordWriter::default();
+        for change in changes {
+            writer.push("G", "T", queue, change);
+            self.queues.get_mut(&queue).unwrap().apply(change);
+        }
+        self.log.push(SimLogRecord::Leases(writer.take()));
+    }
+
+    fn pop(&mut self) {
+        let id = if self.below(2) == 0 { TOPIC } else { RETRY };
+        let content = self.content(id);
+        let (most, filter) = (1 + self.below(MAX_BATCH), self.below(3));
+        let from = self.queues[&id].next();
+        let (mut offsets, mut next) = (Vec::new(), from);
+        for (offset, message) in (0..).zip(&content).skip(from as usize) {
+            if offsets.len() == most {
+                break;
+            }
+            next = offset + 1;
+            // A third of the pops do not want each fifth message.
+            if filter > 0 || !message.is_multiple_of(5) {
+                offsets.push(offset);
+            } else {
+                self.simple.insert((id, offset), ModelLeaseState::Done);
+                self.done.insert(*message);
+            }
+        }
+        let until = self.now + INVISIBLE;
+        let change = self.queues[&id].lease(&offsets, next, (self.now, until), None);
+        let Some(change) = change else {
+            self.queues.get_mut(&id).unwrap().advance(next);
+            return;
+        };
+        self.change(id, std::slice::from_ref(&change));
+        let LeaseChange::Leased { id: batch, .. } = change else {
+            panic!("{change:?}");
+        };
+        for offset in offsets {
+            let place = (id, offset);
+            let before = self.simple.insert(place, ModelLeaseState::Leased(until));
+            assert_eq!(before, Some(ModelLeaseState::Free), "{place:?}");
+            self.held.push(HeldLease {
+                place,
+                batch,
+                message: content[offset as usize],
+            });
+        }
+    }
+
+    fn acknowledge(&mut self) {
+        if self.held.is_empty() {
+            return;
+        }
+        let at = self.below(self.held.len());
+        let HeldLease {
+            place,
+            batch,
+            message,
+        } = self.held.swap_remove(at);
+        let change = self.queues[&place.0].release(batch, place.1);
+        let is_leased = matches!(self.simple[&place], ModelLeaseState::Leased(_));
+        assert_eq!(change.is_some(), is_leased, "{place:?}");
+        if let Some(change) = change {
+            self.change(place.0, &[change]);
+            self.simple.insert(place, ModelLeaseState::Done);
+            self.done.insert(message);
+        }
+    }
+
+    fn extend(&mut self) {
+        if self.held.is_empty() {
+            return;
+        }
+        let at = self.below(self.held.len());
+        let HeldLease { place, batch, .. } = self.held[at];
+        let until = self.now + self.below(3) as i64 * INVISIBLE;
+        let times = (self.now, until);
+        if let Some((batch, changes)) = self.queues[&place.0].extend(batch, place.1, times) {
+            self.change(place.0, &changes);
+            self.held[at].batch = batch;
+            self.simple.insert(place, ModelLeaseState::Leased(until));
+        }
+    }
+
+    fn expire(&mut self) {
+        for id in [TOPIC, RETRY] {
+            let content = self.content(id);
+            let most = 1 + self.below(50);
+            let expired = self.queues.get_mut(&id).unwrap().expired(self.now, most);
+            for (batch, offsets) in expired.batches {
+                // The copies come first: if the log ends between them, the messages are still on
+                // lease.
+                for offset in &offsets {
+                    self.put(RETRY, content[*offset as usize]);
+                    let before = self.simple.insert((id, *offset), ModelLeaseState::Done);
+                    assert!(
+                        matches!(before, Some(ModelLeaseState::Leased(until)) if until <= self.now)
+                    );
+                }
+                let queue = &self.queues[&id];
+                let released: Vec<LeaseChange> = offsets
+                    .iter()
+                    .map(|at| queue.release(batch, *at).unwrap())
+                    .collect();
+                self.change(id, &released);
+                let end = self.log.len() as u64;
+                self.queues.get_mut(&id).unwrap().moved(offsets[0], end);
+            }
+        }
+    }
+
+    /// Stores all leases again, so that the older part of the log is not needed.
+    fn summarize(&mut self) {
+        let begin = self.log.len();
+        for id in [TOPIC, RETRY] {
+            let summary: Vec<LeaseChange> = self.queues[&id].summary().collect();
+            self.change(id, &summary);
+        }
+        self.safe = self.log.len();
+        self.save();
+        self.begin = begin;
+    }
+
+    fn save(&mut self) {
+        for (id, queue) in &mut self.queues {
+            queue.mark_durable(self.safe as u64);
+            self.saved.insert(*id, queue.committable_offset());
+        }
+    }
+
+    /// A new master, or the same one after a restart, restores the leases. If the end of the log is
+    /// lost, so are the last messages, leases and acknowledgements.
+    fn restart(&mut self, loses: bool) {
+        if loses {
+            let rest = self.log.len() - self.safe;
+            let keep = self.safe + self.below(rest + 1);
+            self.log.truncate(keep);
+            self.safe = keep;
+        }
+        // It first waits until everything that it has is on disk.
+        self.safe = self.log.len();
+        let before = std::mem::take(&mut self.queues);
+        let mut reading = LeaseTableLoader::default();
+        for item in &self.log[self.begin..] {
+            if let SimLogRecord::Leases(body) = item {
+                reading.record(body, |_, _, _| true).unwrap();
+            }
+        }
+        for (_, _, id, queue) in reading.queues() {
+            self.queues.insert(id, queue.clone());
+        }
+        for id in [TOPIC, RETRY] {
+            let content = self.content(id);
+            let end = content.len() as i64;
+            // Offsets beyond the end of their queue are corrected before.
+            let committed = self.saved[&id].min(end);
+            let queue = self.queues.entry(id).or_insert(QueueLeases::new(committed));
+            queue.skip_to(committed);
+            queue.truncate(end);
+            if !loses {
+                assert_eq!(queue.messages(), before[&id].messages(), "{id:?}");
+                assert_eq!(queue.next_expiry(), before[&id].next_expiry(), "{id:?}");
+            }
+            // What was not wanted may be looked at again.
+            self.simple
+                .retain(|place, _| place.0 != id || place.1 < queue.next());
+            for offset in queue.next()..end {
+                self.simple.insert((id, offset), ModelLeaseState::Free);
+            }
+            if !loses {
+                continue;
+            }
+            self.held.retain(|held| held.place.0 != id);
+            for offset in 0..queue.next() {
+                self.simple.insert((id, offset), ModelLeaseState::Done);
+            }
+            for change in queue.summary() {
+                let LeaseChange::Leased {
+                    id: batch,
+                    batch: messages,
+                    ..
+                } = change
+                else {
+                    continue;
+                };
+                for (_, offset) in messages.messages(batch.start) {
+                    let place = (id, offset);
+                    self.simple
+                        .insert(place, ModelLeaseState::Leased(messages.until));
+                    self.held.push(HeldLease {
+                        place,
+                        batch,
+                        message: content[offset as usize],
+                    });
+                }
+            }
+        }
+        self.save();
+    }
+
+    fn run(&mut self, steps: usize) {
+        let mut produced = 0;
+        for _ in 0..steps {
+            match self.below(40) {
+                0..8 => {
+                    for _ in 0..self.below(20) {
+                        self.put(TOPIC, produced);
+                        produced += 1;
+                    }
+                }
+                8..16 => self.pop(),
+                16..28 => self.acknowledge(),
+                28..31 => self.extend(),
+                31..34 => {
+                    self.now += self.below(INVISIBLE as usize) as i64;
+                    self.expire();
+                }
+                34 | 35 => {
+                    self.safe = self.log.len() - self.below(self.log.len() - self.safe + 1);
+                    self.save();
+                }
+                36 => self.summarize(),
+                37 | 38 => self.restart(false),
+                _ => self.restart(true),
+            }
+        }
+        // Everything that is still there is consumed.
+        while self
+            .simple
+            .values()
+            .any(|state| *state != ModelLeaseState::Done)
+        {
+            self.now += INVISIBLE;
+            self.expire();
+            self.pop();
+            while !self.held.is_empty() {
+                self.acknowledge();
+            }
+        }
+        let missing: Vec<u32> = self.content(TOPIC);
+        let missing: Vec<_> = missing.iter().filter(|m| !self.done.contains(m)).collect();
+        assert!(missing.is_empty(), "never consumed: {missing:?}");
+        self.safe = self.log.len();
+        self.save();
+        for (id, offset) in &self.saved {
+            assert_eq!(*offset, self.content(*id).len() as i64, "{id:?}");
+        }
+    }
+}
+
+#[test]
+fn every_message_is_consumed_whatever_happens_to_the_master() {
+    for seed in 0..100 {
+        let run = std::panic::catch_unwind(|| LeaseSimulation::new(seed).run(300));
+        assert!(run.is_ok(), "seed {seed}");
+    }
+}

@@ -1,0 +1,74 @@
+//! Whether this slave acts for its master: while the master of the group is gone, the slave with
+//! the smallest id sends what falls due to other masters.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+/// The state of a slave's work for its master.
+#[derive(Debug, Default)]
+pub struct ActingMasterState {
+    now: Mutex<ActingMasterInner>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct ActingMasterInner {
+    acts: bool,
+    /// When a returning master asked this slave to stop, on the monotonic clock.
+    master_returned: Option<Duration>,
+    /// The thread that decides should look again.
+    woken: bool,
+}
+
+impl ActingMasterState {
+    /// Whether this slave acts for its master now.
+    pub fn is_acting(&self) -> bool {
+        self.now.lock().acts
+    }
+
+    /// Notes that this slave acts from now on. Returns false if a master has returned since
+    /// `master_returned` was read; then it must not.
+    pub fn begin(&self, master_returned: Option<Duration>) -> bool {
+        let mut state = self.now.lock();
+        state.acts = state.master_returned == master_returned;
+        state.acts
+    }
+
+    /// Notes that this slave does not act any more. Call this when its progress is final.
+    pub fn end(&self) {
+        self.now.lock().acts = false;
+        self.changed.notify_all();
+    }
+
+    /// When a returning master asked this slave to stop.
+    pub fn master_returned(&self) -> Option<Duration> {
+        self.now.lock().master_returned
+    }
+
+    /// Called when the master returns, before it takes the progress of this slave. Waits until this
+    /// slave does not act any more. Returns false if it still acts after this time.
+    pub fn end_for_master(&self, now: Duration, patience: Duration) -> bool {
+        let mut state = self.now.lock();
+        state.master_returned = Some(now);
+        state.woken = true;
+        self.changed.notify_all();
+        self.changed
+            .wait_while_for(&mut state, |state| state.acts, patience);
+        !state.acts
+    }
+
+    /// Makes [`Self::wait`] return.
+    pub fn wake(&self) {
+        self.now.lock().woken = true;
+        self.changed.notify_all();
+    }
+
+    /// Waits for this time, or until something has changed.
+    pub fn wait(&self, most: Duration) {
+        let until = Instant::now() + most;
+        let mut state = self.now.lock();
+        while !state.woken && !self.changed.wait_until(&mut state, until).timed_out() {}
+        state.woken = false;
+    }
+}

@@ -1,0 +1,116 @@
+//! The state of a slave's connection to its master, for probes, metrics and requests.
+
+use parking_lot::Mutex;
+
+/// The state of the connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HaClientStatus {
+    /// The master's replication address, if it is connected.
+    pub master: Option<String>,
+    /// Whether the connection is open.
+    pub connected: bool,
+    /// Whether the master is one of our own brokers.
+    pub native: bool,
+    /// Why the connection is not open.
+    pub problem: Option<String>,
+    /// The last known end of the master's log.
+    pub master_end: Option<u64>,
+    /// Bytes of the log received since the start.
+    pub received: u64,
+    /// Bytes received in the last full second.
+    pub per_second: u64,
+    /// When data was last received from the master, in ms since 1970.
+    pub last_read_ms: i64,
+    /// When data was last sent to the master.
+    pub last_write_ms: i64,
+    /// Number of connections that were opened.
+    pub connects: u64,
+    /// Number of connections that broke or could not be opened.
+    pub breaks: u64,
+    /// Whether the master's log was refused because the two logs have nothing in common; `None` if
+    /// they were not compared yet.
+    pub refused: Option<bool>,
+    /// Bytes that were cut off this log because the master did not have them.
+    pub cut: u64,
+}
+
+/// Holds the [`HaClientStatus`].
+#[derive(Debug, Default)]
+pub struct HaClientState(Mutex<HaClientStatus>);
+
+impl HaClientState {
+    /// The current state.
+    pub fn status(&self) -> HaClientStatus {
+        self.0.lock().clone()
+    }
+
+    /// Changes the state under the lock.
+    pub fn update(&self, change: impl FnOnce(&mut HaClientStatus)) {
+        change(&mut self.0.lock());
+    }
+
+    /// Notes that the connection is not open, with the reason.
+    pub fn set_disconnected(&self, problem: String) {
+        self.update(|link| {
+            link.connected = false;
+            link.breaks += 1;
+            link.per_second = 0;
+            // The next connection compares the logs again. Until then a refused log stays refused.
+            link.refused = link.refused.filter(|refused| *refused);
+            link.problem = Some(problem);
+        });
+    }
+
+    /// Notes that the master's log ends at this position or later.
+    pub fn observe_master_end(&self, master_end: u64) {
+        self.update(|link| link.master_end = link.master_end.max(Some(master_end)));
+    }
+
+    /// How many bytes this slave is behind; `None` if the end of the master's log is unknown.
+    pub fn lag(&self, own_end: u64) -> Option<u64> {
+        self.0
+            .lock()
+            .master_end
+            .map(|end| end.saturating_sub(own_end))
+    }
+
+    /// Ready if the connection is open and the slave is at most `max_lag` bytes behind.
+    pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), String> {
+        let link = self.0.lock();
+        if !link.connected {
+            let why = link.problem.as_deref().unwrap_or("not tried yet");
+            return Err(format!("not connected to its master: {why}"));
+        }
+        match link.master_end {
+            None => Err("the end of the master's log is not known yet".to_owned()),
+            Some(end) if end.saturating_sub(own_end) > max_lag => Err(format!(
+                "{} bytes behind its master",
+                end.saturating_sub(own_end)
+            )),
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slave_is_ready_when_connected_and_near_its_master() {
+        let link = HaClientState::default();
+        assert!(link.ready(0, 10).is_err());
+        link.update(|l| l.connected = true);
+        assert!(link.ready(0, 10).is_err(), "nothing heard yet");
+        link.observe_master_end(100);
+        assert_eq!(link.ready(89, 10), Err("11 bytes behind its master".into()));
+        assert_eq!(link.ready(90, 10), Ok(()));
+        link.observe_master_end(50);
+        assert_eq!(link.lag(90), Some(10));
+        link.set_disconnected("gone".into());
+        assert_eq!(
+            link.ready(100, 10),
+            Err("not connected to its master: gone".into())
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! The state of master-slave replication, on both sides.
+
+pub mod acting_state;
+pub mod ha_client;
+pub mod metadata_sync;
+pub mod replicas;

@@ -1,0 +1,266 @@
+//! The slaves of a master: how much of the log each has, and up to which position enough of them
+//! have it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use config::broker::BrokerConfig;
+use parking_lot::Mutex;
+
+/// The conditions for an acknowledgement by a synchronous master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InSyncPolicy {
+    /// Number of copies, including the master's own.
+    pub replicas: usize,
+    /// Least number of copies that must be in sync.
+    pub least: usize,
+    /// Every slave that is in sync must have the message.
+    pub all: bool,
+    /// Require only as many copies as are in sync, but at least `least`.
+    pub auto: bool,
+    /// A slave that is more bytes behind than this is not in sync.
+    pub max_gap: u64,
+}
+
+impl InSyncPolicy {
+    /// The rule from these keys. At least one slave must have the message, as in 4.9.
+    pub fn new(config: &BrokerConfig) -> Self {
+        let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
+        Self {
+            replicas: count(config.in_sync_replicas.max(config.min_in_sync_replicas)),
+            least: count(config.min_in_sync_replicas),
+            all: config.all_ack_in_sync_state_set,
+            auto: config.enable_auto_in_sync_replicas,
+            max_gap: u64::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0),
+        }
+    }
+}
+
+/// The result of all slaves' reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InSyncStatus {
+    /// Number of connected slaves that are in sync.
+    pub in_sync: usize,
+    /// Position up to which enough slaves have the log; `None` if too few are connected.
+    pub reached: Option<u64>,
+}
+
+/// `acked` are the positions that the connected slaves have reported; `end` is the end of the
+/// master's log.
+pub fn evaluate(acked: &mut [u64], end: u64, rule: &InSyncPolicy) -> InSyncStatus {
+    acked.sort_unstable_by(|a, b| b.cmp(a));
+    let in_sync = acked
+        .iter()
+        .take_while(|acked| end.saturating_sub(**acked) <= rule.max_gap)
+        .count();
+    let mut slaves = rule.replicas - 1;
+    if rule.auto {
+        slaves = slaves.min(in_sync).max(rule.least - 1);
+    }
+    if rule.all {
+        slaves = in_sync.max(rule.least - 1);
+    }
+    InSyncStatus {
+        in_sync,
+        reached: acked.get(slaves - 1).copied(),
+    }
+}
+
+/// A connected slave.
+#[derive(Debug)]
+pub struct SlaveReplica {
+    /// The slave's address on this connection.
+    pub peer: SocketAddr,
+    /// The end of its log in its last report.
+    pub acked: AtomicU64,
+    /// Time of its last report, in ms since 1970.
+    pub acked_at_ms: AtomicI64,
+    /// Position of the next chunk for it.
+    pub sent: AtomicU64,
+    /// Bytes of the log sent to it.
+    pub transferred: AtomicU64,
+    /// Bytes sent in the last full second.
+    pub per_second: AtomicU64,
+}
+
+impl SlaveReplica {
+    /// A slave whose log ends at this position.
+    pub fn new(peer: SocketAddr, position: u64, now_ms: i64) -> Self {
+        Self {
+            peer,
+            acked: AtomicU64::new(position),
+            acked_at_ms: AtomicI64::new(now_ms),
+            sent: AtomicU64::new(position),
+            transferred: AtomicU64::new(0),
+            per_second: AtomicU64::new(0),
+        }
+    }
+}
+
+/// Limit of slaves whose addresses are noted. A group has only a few.
+const MAX_CALLERS: usize = 64;
+/// Means that too few slaves are in sync.
+const NONE: i64 = -1;
+
+/// All connected slaves.
+#[derive(Debug)]
+pub struct SlaveReplicaSet {
+    list: Mutex<Vec<Arc<SlaveReplica>>>,
+    /// The highest position that enough slaves have ever reported.
+    mark: AtomicU64,
+    /// The same with the slaves that are in sync now, or [`NONE`].
+    current: AtomicI64,
+    /// Addresses of slaves that have asked this broker whether it is their master: the address for
+    /// brokers, by the address for clients.
+    callers: Mutex<BTreeMap<String, String>>,
+}
+
+impl Default for SlaveReplicaSet {
+    fn default() -> Self {
+        Self {
+            list: Mutex::default(),
+            mark: AtomicU64::new(0),
+            current: AtomicI64::new(NONE),
+            callers: Mutex::default(),
+        }
+    }
+}
+
+impl SlaveReplicaSet {
+    /// Notes the addresses of a slave that has asked this broker. Name servers know only its
+    /// address for clients.
+    pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
+        let mut callers = self.callers.lock();
+        if callers.len() < MAX_CALLERS || callers.contains_key(for_clients) {
+            callers.insert(for_clients.to_owned(), for_brokers.to_owned());
+        }
+    }
+
+    /// The address for brokers of a slave, by its address for clients; `None` if the slave has
+    /// never asked.
+    pub fn address_for_brokers(&self, for_clients: &str) -> Option<String> {
+        self.callers.lock().get(for_clients).cloned()
+    }
+
+    /// Adds a connected slave.
+    pub fn add(&self, replica: Arc<SlaveReplica>) {
+        self.list.lock().push(replica);
+    }
+
+    /// Removes a slave whose connection has closed.
+    pub fn remove(&self, replica: &Arc<SlaveReplica>) {
+        self.list.lock().retain(|one| !Arc::ptr_eq(one, replica));
+    }
+
+    /// All connected slaves.
+    pub fn list(&self) -> Vec<Arc<SlaveReplica>> {
+        self.list.lock().clone()
+    }
+
+    /// Computes the result of all reports again. Returns true if the replicated position has moved.
+    pub fn evaluate(&self, end: u64, rule: &InSyncPolicy) -> bool {
+        let list = self.list.lock();
+        let mut acked: smallvec::SmallVec<[u64; 8]> = list
+            .iter()
+            .map(|replica| replica.acked.load(Ordering::Relaxed))
+            .collect();
+        let verdict = evaluate(&mut acked, end, rule);
+        let current = verdict
+            .reached
+            .map_or(NONE, |p| i64::try_from(p).unwrap_or(i64::MAX));
+        self.current.store(current, Ordering::Release);
+        match verdict.reached {
+            Some(reached) => self.mark.fetch_max(reached, Ordering::AcqRel) < reached,
+            None => false,
+        }
+    }
+
+    /// Position up to which enough slaves have the log. Everything before it stays acknowledged,
+    /// whatever happens to the slaves.
+    pub fn replicated_position(&self) -> u64 {
+        self.mark.load(Ordering::Acquire)
+    }
+
+    /// Whether a send that ends here can wait for slaves. Otherwise it is answered
+    /// SLAVE_NOT_AVAILABLE.
+    pub fn may_wait(&self, config: &BrokerConfig, end: u64) -> bool {
+        let max_gap = u64::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0);
+        self.available(end, max_gap)
+    }
+
+    /// Whether enough slaves are connected and in sync.
+    pub fn available(&self, end: u64, max_gap: u64) -> bool {
+        let current = self.current.load(Ordering::Acquire);
+        u64::try_from(current).is_ok_and(|reached| end.saturating_sub(reached) <= max_gap)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rule(text: &str) -> InSyncPolicy {
+        let mut config = BrokerConfig::default();
+        config
+            .apply_file(std::path::Path::new("x"), text.as_bytes())
+            .unwrap();
+        InSyncPolicy::new(&config)
+    }
+
+    fn verdict(acked: &[u64], text: &str) -> (usize, Option<u64>) {
+        let text = format!("haMaxGapNotInSync=100\n{text}");
+        let verdict = evaluate(&mut acked.to_vec(), 1_000, &rule(&text));
+        (verdict.in_sync, verdict.reached)
+    }
+
+    #[test]
+    fn one_slave_is_waited_for_even_when_5x_would_wait_for_none() {
+        assert_eq!(verdict(&[], ""), (0, None));
+        assert_eq!(verdict(&[950], ""), (1, Some(950)));
+        assert_eq!(verdict(&[10, 980, 950], ""), (2, Some(980)));
+        assert_eq!(verdict(&[10], "inSyncReplicas=1\n"), (0, Some(10)));
+    }
+
+    #[test]
+    fn more_copies_are_waited_for_when_asked() {
+        assert_eq!(verdict(&[950], "inSyncReplicas=3\n"), (1, None));
+        assert_eq!(verdict(&[950, 990], "inSyncReplicas=3\n"), (2, Some(950)));
+        assert_eq!(
+            verdict(&[950, 990], "inSyncReplicas=2\nminInSyncReplicas=3\n"),
+            (2, Some(950))
+        );
+    }
+
+    #[test]
+    fn the_number_of_copies_follows_what_is_in_sync() {
+        let auto = "inSyncReplicas=3\nenableAutoInSyncReplicas=true\n";
+        assert_eq!(verdict(&[990, 970], auto), (2, Some(970)));
+        assert_eq!(verdict(&[990, 100], auto), (1, Some(990)));
+        assert_eq!(verdict(&[100], auto), (0, Some(100)));
+        assert_eq!(verdict(&[], auto), (0, None));
+        let all = "allAckInSyncStateSet=true\n";
+        assert_eq!(verdict(&[990, 970, 940], all), (3, Some(940)));
+        assert_eq!(verdict(&[990, 970, 100], all), (2, Some(970)));
+    }
+
+    #[test]
+    fn what_was_replicated_stays_so_and_what_is_there_now_decides_whether_to_wait() {
+        let replicas = SlaveReplicaSet::default();
+        let peer = "10.0.0.1:1".parse().unwrap();
+        let one = Arc::new(SlaveReplica::new(peer, 500, 0));
+        let rule = rule("haMaxGapNotInSync=100\n");
+        assert!(!replicas.evaluate(500, &rule));
+        assert!(!replicas.available(500, 100));
+        replicas.add(Arc::clone(&one));
+        assert!(replicas.evaluate(500, &rule));
+        assert_eq!(replicas.replicated_position(), 500);
+        assert!(replicas.available(600, 100));
+        assert!(!replicas.available(601, 100));
+        replicas.remove(&one);
+        assert!(!replicas.evaluate(600, &rule));
+        assert_eq!(replicas.replicated_position(), 500);
+        assert!(!replicas.available(500, 100));
+    }
+}

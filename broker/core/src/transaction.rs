@@ -1,0 +1,661 @@
+//! The state of each half message: open, finished or moved. It needs two bits of memory for each
+//! message.
+//!
+//! A transaction starts with a half message in the half queue. Op messages in another queue say
+//! which half messages are finished. When a broker becomes master, it reads this table from the two
+//! queues ([`HalfTableLoader`]), and updates it from then on. The table quickly answers whether a
+//! half message is finished, and which ones are open.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+/// This many half messages before the first open one are remembered, so that a repeated commit is
+/// recognized.
+const REMEMBERED: i64 = 1 << 20;
+/// Largest number of marks ([`HalfMessageTableInner::marks`]). If there are more, the committed
+/// offset of the op queue moves later; nothing else changes.
+const MAX_MARKS: usize = 1_024;
+const STATES_PER_WORD: i64 = 32;
+
+/// The state of a half message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HalfMessageState {
+    /// The producer has not decided yet, or its decision is not known here.
+    Open = 0,
+    /// Committed or rolled back.
+    Finished = 1,
+    /// The message was copied to the end of the half queue or to TRANS_CHECK_MAX_TIME_TOPIC. The
+    /// producer can still commit it.
+    Moved = 2,
+}
+
+/// The states by offset in the half queue. Messages outside of the table are open.
+#[derive(Debug, Default)]
+struct HalfStateBitmap {
+    /// Offset of the first state, a multiple of [`STATES_PER_WORD`].
+    first: i64,
+    /// The highest end of the half queue that is known. The table never grows beyond it.
+    end: i64,
+    words: VecDeque<u64>,
+}
+
+impl HalfStateBitmap {
+    fn new(offset: i64, end: i64) -> Self {
+        let offset = offset.max(0);
+        Self {
+            first: offset - offset % STATES_PER_WORD,
+            end,
+            words: VecDeque::new(),
+        }
+    }
+
+    fn place(&self, offset: i64) -> Option<(usize, u32)> {
+        let at = offset.checked_sub(self.first).filter(|at| *at >= 0)?;
+        let shift = u32::try_from(at % STATES_PER_WORD * 2).ok()?;
+        Some((usize::try_from(at / STATES_PER_WORD).ok()?, shift))
+    }
+
+    fn get(&self, offset: i64) -> HalfMessageState {
+        let bits = self
+            .place(offset)
+            .and_then(|(word, shift)| Some(self.words.get(word)? >> shift & 3));
+        match bits {
+            Some(1) => HalfMessageState::Finished,
+            Some(2) => HalfMessageState::Moved,
+            _ => HalfMessageState::Open,
+        }
+    }
+
+    /// Sets the state of an existing message. Other offsets are ignored.
+    fn set(&mut self, offset: i64, fate: HalfMessageState) {
+        let Some((word, shift)) = self.place(offset).filter(|_| offset < self.end) else {
+            return;
+        };
+        if word >= self.words.len() {
+            self.words.resize(word + 1, 0);
+        }
+        self.words[word] = self.words[word] & !(3 << shift) | (fate as u64) << shift;
+    }
+
+    /// The first open message in `from..end`.
+    fn next_open(&self, mut from: i64, end: i64) -> Option<i64> {
+        const LOW: u64 = u64::MAX / 3;
+        while from < end {
+            let Some((word, shift)) = self.place(from) else {
+                return Some(from);
+            };
+            let Some(word) = self.words.get(word) else {
+                return Some(from);
+            };
+            let open = !(word | word >> 1) & LOW & (u64::MAX << shift);
+            let begin = from - i64::from(shift / 2);
+            if open != 0 {
+                return Some(begin + i64::from(open.trailing_zeros() / 2)).filter(|o| *o < end);
+            }
+            from = begin + STATES_PER_WORD;
+        }
+        None
+    }
+
+    fn forget_before(&mut self, offset: i64) {
+        while self.first + STATES_PER_WORD <= offset && self.words.pop_front().is_some() {
+            self.first += STATES_PER_WORD;
+        }
+    }
+}
+
+/// The table while it is being read from the queues.
+#[derive(Debug)]
+pub struct HalfTableLoader {
+    begin: TransactionOffsets,
+    fates: HalfStateBitmap,
+}
+
+impl HalfTableLoader {
+    /// `begin` contains the committed offsets. All half messages below them are finished or given
+    /// up. `end` is the end of the half queue.
+    pub fn new(begin: TransactionOffsets, end: i64) -> Self {
+        Self {
+            begin,
+            fates: HalfStateBitmap::new(begin.half - REMEMBERED, end),
+        }
+    }
+
+    /// Adds the content of an op message. Call this in the order of the op queue.
+    pub fn op(&mut self, offset: i64, fate: HalfMessageState) {
+        self.fates.set(offset, fate);
+    }
+
+    /// Finishes the open messages of this range, because a slave has sent them to another master.
+    /// So a late commit here does not deliver them a second time. Call this after all op messages.
+    pub fn finish_escaped(&mut self, range: Range<i64>) {
+        let end = range.end.min(self.begin.half);
+        let mut next = range.start.max(self.fates.first);
+        while let Some(offset) = self.fates.next_open(next, end) {
+            self.fates.set(offset, HalfMessageState::Finished);
+            next = offset + 1;
+        }
+    }
+}
+
+/// The offsets that identify a half message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HalfOffset {
+    /// Offset of this message in the half queue.
+    pub own: i64,
+    /// If this is a copy, the offset of the original message, otherwise its own.
+    pub origin: i64,
+}
+
+/// The result of [`HalfMessageTable::finish`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FinishHalfOutcome {
+    /// The table is still being read.
+    NotKnown,
+    /// The half queue has no such message.
+    NoSuchMessage,
+    /// The transaction was committed or rolled back before.
+    Already,
+    /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
+    Now(FinishHalfUndo),
+}
+
+/// The states before the call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FinishHalfUndo {
+    half: HalfOffset,
+    own: HalfMessageState,
+    origin: HalfMessageState,
+}
+
+/// The ends of half queue, op queue and log. Read the op queue's end first, so that its messages
+/// refer only to half messages below `half`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransactionQueueEnds {
+    pub op: i64,
+    pub half: i64,
+    pub log: u64,
+}
+
+/// The offsets that the group CID_RMQ_SYS_TRANS commits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionOffsets {
+    pub half: i64,
+    pub op: i64,
+}
+
+#[derive(Debug, Default)]
+struct HalfMessageTableInner {
+    known: bool,
+    /// Incremented each time the table is cleared. Table contents that were read for an earlier
+    /// value are ignored.
+    era: u64,
+    /// The first half message that may be open.
+    begin: i64,
+    fates: HalfStateBitmap,
+    /// The value of `begin` at the last call of [`HalfMessageTable::advance`].
+    before: i64,
+    /// The next offset to commit, and a position in the log. The offset may be committed once the
+    /// log is safe up to this position, because the op messages for all half messages below the
+    /// offset are before it.
+    proposed: Option<(i64, u64)>,
+    /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
+    /// `half`.
+    marks: VecDeque<(i64, i64)>,
+    committed: TransactionOffsets,
+}
+
+impl HalfMessageTableInner {
+    /// Restores an earlier fate. A message that is open again must not lie below the offsets that
+    /// are committed next.
+    fn restore_state(&mut self, offset: i64, fate: HalfMessageState) {
+        self.fates.set(offset, fate);
+        if fate == HalfMessageState::Open {
+            self.begin = self.begin.min(offset);
+            self.before = self.before.min(offset);
+            self.proposed = self.proposed.map(|(half, log)| (half.min(offset), log));
+        }
+    }
+
+    /// Moves `begin` to the first open message.
+    fn move_begin(&mut self, end: i64) {
+        let end = end.max(self.begin);
+        self.begin = self.fates.next_open(self.begin, end).unwrap_or(end);
+        self.fates.forget_before(self.begin - REMEMBERED);
+    }
+}
+
+/// The states of all half messages of this broker.
+#[derive(Debug, Default)]
+pub struct HalfMessageTable {
+    table: Mutex<HalfMessageTableInner>,
+    /// Notified when the table was read or cleared.
+    changed: Condvar,
+    /// Offsets at which a slave has sent the open messages to another master, while this master was
+    /// away.
+    elsewhere: Mutex<Range<i64>>,
+}
+
+impl HalfMessageTable {
+    /// Clears the table, because the log may change without it. It must then be read again. Returns
+    /// the value that [`Self::replace`] needs.
+    pub fn invalidate(&self) -> u64 {
+        let mut table = self.table.lock();
+        *table = HalfMessageTableInner {
+            era: table.era + 1,
+            ..HalfMessageTableInner::default()
+        };
+        self.changed.notify_all();
+        table.era
+    }
+
+    /// Sets a table that was read from the queues. Returns false if the table was cleared since
+    /// `era`.
+    pub fn replace(&self, reading: HalfTableLoader, era: u64) -> bool {
+        let mut table = self.table.lock();
+        if table.era != era {
+            return false;
+        }
+        *table = HalfMessageTableInner {
+            known: true,
+            era,
+            begin: reading.begin.half,
+            before: reading.begin.half,
+            committed: reading.begin,
+            fates: reading.fates,
+            ..HalfMessageTableInner::default()
+        };
+        self.changed.notify_all();
+        true
+    }
+
+    /// Notes that a slave has sent the open messages of this range to another master.
+    pub fn record_escaped(&self, range: Range<i64>) {
+        let mut known = self.elsewhere.lock();
+        *known = if known.is_empty() {
+            range
+        } else {
+            known.start.min(range.start)..known.end.max(range.end)
+        };
+    }
+
+    /// The range of [`Self::record_escaped`].
+    pub fn escaped_range(&self) -> Range<i64> {
+        self.elsewhere.lock().clone()
+    }
+
+    /// Whether the table has been read.
+    pub fn is_loaded(&self) -> bool {
+        self.table.lock().known
+    }
+
+    /// Waits until the table has been read. Returns false if the time is over.
+    pub fn wait_loaded(&self, timeout: Duration) -> bool {
+        let mut table = self.table.lock();
+        self.changed
+            .wait_while_for(&mut table, |table| !table.known, timeout);
+        table.known
+    }
+
+    /// Waits until the table is cleared, or `stopped` is set and [`Self::wake`] was called, or the
+    /// time is over.
+    pub fn wait_invalidated(&self, stopped: &AtomicBool, timeout: Duration) {
+        let mut table = self.table.lock();
+        let goes_on =
+            |table: &mut HalfMessageTableInner| table.known && !stopped.load(Ordering::SeqCst);
+        self.changed.wait_while_for(&mut table, goes_on, timeout);
+    }
+
+    /// Wakes [`Self::wait_invalidated`].
+    pub fn wake(&self) {
+        // Take the lock, so that the waiting thread cannot miss the flag between reading it and
+        // waiting.
+        let _table = self.table.lock();
+        self.changed.notify_all();
+    }
+
+    /// Finishes a transaction, because its producer has committed it or rolled it back. If several
+    /// threads do this at the same time, only one gets [`FinishHalfOutcome::Now`]. `end` is the end
+    /// of the half queue.
+    pub fn finish(&self, half: HalfOffset, end: i64) -> FinishHalfOutcome {
+        let mut table = self.table.lock();
+        if !table.known {
+            return FinishHalfOutcome::NotKnown;
+        }
+        if half.own.max(half.origin) >= end {
+            return FinishHalfOutcome::NoSuchMessage;
+        }
+        table.fates.end = table.fates.end.max(end);
+        let undo = FinishHalfUndo {
+            half,
+            own: table.fates.get(half.own),
+            origin: table.fates.get(half.origin),
+        };
+        if undo.own == HalfMessageState::Finished || undo.origin == HalfMessageState::Finished {
+            return FinishHalfOutcome::Already;
+        }
+        table.fates.set(half.own, HalfMessageState::Finished);
+        table.fates.set(half.origin, HalfMessageState::Finished);
+        FinishHalfOutcome::Now(undo)
+    }
+
+    /// Undoes [`Self::finish`], because the commit or rollback could not be stored.
+    pub fn undo_finish(&self, undo: FinishHalfUndo) {
+        let mut table = self.table.lock();
+        table.restore_state(undo.half.own, undo.own);
+        table.restore_state(undo.half.origin, undo.origin);
+    }
+
+    /// Whether the transaction is committed or rolled back. This is also true for a copy if the
+    /// producer has answered for an earlier copy.
+    pub fn is_finished(&self, half: HalfOffset) -> bool {
+        let table = self.table.lock();
+        [half.own, half.origin]
+            .iter()
+            .any(|offset| table.fates.get(*offset) == HalfMessageState::Finished)
+    }
+
+    /// Marks an open half message as moved. Returns false if it is not open any more.
+    /// `end` is the end of the half queue.
+    pub fn mark_moved(&self, half: HalfOffset, end: i64) -> bool {
+        let mut table = self.table.lock();
+        table.fates.end = table.fates.end.max(end);
+        let is_open = table.known && table.fates.get(half.own) == HalfMessageState::Open;
+        if is_open && table.fates.get(half.origin) == HalfMessageState::Finished {
+            table.fates.set(half.own, HalfMessageState::Finished);
+            return false;
+        }
+        if is_open {
+            table.fates.set(half.own, HalfMessageState::Moved);
+        }
+        is_open
+    }
+
+    /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
+    pub fn reopen(&self, half: HalfOffset) {
+        let mut table = self.table.lock();
+        if table.fates.get(half.own) == HalfMessageState::Moved {
+            table.restore_state(half.own, HalfMessageState::Open);
+        }
+    }
+
+    /// Up to `most` open half messages in `from..end`, in order.
+    pub fn open(&self, from: i64, end: i64, most: usize) -> Vec<i64> {
+        let table = self.table.lock();
+        if !table.known {
+            return Vec::new();
+        }
+        let from = from.max(table.begin);
+        let first = table.fates.next_open(from, end);
+        std::iter::successors(first, |last| table.fates.next_open(last + 1, end))
+            .take(most)
+            .collect()
+    }
+
+    /// Number of open half messages below `end`.
+    pub fn count(&self, end: i64) -> u64 {
+        let mut table = self.table.lock();
+        if !table.known {
+            return 0;
+        }
+        table.move_begin(end);
+        let mut open = u64::try_from(end - table.begin).unwrap_or(0);
+        let Some((first, shift)) = table.fates.place(table.begin) else {
+            return open;
+        };
+        let mut mask = u64::MAX << shift;
+        for word in table.fates.words.iter().skip(first) {
+            let done = (word | word >> 1) & (u64::MAX / 3) & mask;
+            open = open.saturating_sub(done.count_ones().into());
+            mask = u64::MAX;
+        }
+        open
+    }
+
+    /// Returns new offsets to commit, if there are any.
+    ///
+    /// The offsets stay behind the first open message: by at least two calls, and until the log is
+    /// safe up to the matching op messages. So a broker that continues from these offsets after a
+    /// power cut, and a slave that copied them, find the op message of each half message below
+    /// them.
+    pub fn advance(&self, ends: TransactionQueueEnds, safe: u64) -> Option<TransactionOffsets> {
+        let mut table = self.table.lock();
+        if !table.known {
+            return None;
+        }
+        let safe_up_to = table.proposed.take_if(|(_, log)| *log <= safe);
+        if table.proposed.is_none() {
+            table.proposed = Some((table.before, ends.log));
+        }
+        table.move_begin(ends.half);
+        table.before = table.begin;
+        if table.marks.back() != Some(&(ends.half, ends.op)) {
+            if table.marks.len() == MAX_MARKS {
+                table.marks.pop_back();
+            }
+            table.marks.push_back((ends.half, ends.op));
+        }
+        let (half, _) = safe_up_to?;
+        let mut op = table.committed.op;
+        while let Some((_, passed)) = table.marks.pop_front_if(|mark| mark.0 <= half) {
+            op = passed;
+        }
+        let next = TransactionOffsets { half, op };
+        let changed = table.committed != next;
+        table.committed = next;
+        changed.then_some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const END: i64 = 2 * REMEMBERED;
+
+    fn half(own: i64) -> HalfOffset {
+        HalfOffset { own, origin: own }
+    }
+
+    fn copy(own: i64, origin: i64) -> HalfOffset {
+        HalfOffset { own, origin }
+    }
+
+    fn known(half: i64) -> HalfMessageTable {
+        let table = HalfMessageTable::default();
+        let era = table.invalidate();
+        assert!(table.replace(
+            HalfTableLoader::new(TransactionOffsets { half, op: 0 }, END),
+            era
+        ));
+        table
+    }
+
+    fn now(finish: FinishHalfOutcome) -> FinishHalfUndo {
+        match finish {
+            FinishHalfOutcome::Now(undo) => undo,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn fates_are_found_again_across_words() {
+        let mut fates = HalfStateBitmap::new(70, 264);
+        let all = [
+            HalfMessageState::Finished,
+            HalfMessageState::Open,
+            HalfMessageState::Moved,
+            HalfMessageState::Moved,
+        ];
+        for (offset, fate) in (64..264).zip(all.into_iter().cycle()) {
+            fates.set(offset, fate);
+        }
+        for (offset, fate) in (64..264).zip(all.into_iter().cycle()) {
+            assert_eq!(fates.get(offset), fate, "{offset}");
+        }
+        assert_eq!(
+            (fates.get(63), fates.get(264)),
+            (HalfMessageState::Open, HalfMessageState::Open)
+        );
+        let open: Vec<i64> =
+            std::iter::successors(fates.next_open(64, 264), |o| fates.next_open(o + 1, 264))
+                .collect();
+        assert_eq!(open, (65..264).step_by(4).collect::<Vec<_>>());
+        fates.forget_before(130);
+        assert_eq!(
+            (fates.first, fates.get(131)),
+            (128, HalfMessageState::Moved)
+        );
+    }
+
+    #[test]
+    fn a_second_commit_is_recognised_and_a_failed_one_is_taken_back() {
+        let table = known(0);
+        let undo = now(table.finish(half(0), END));
+        assert_eq!(table.finish(half(0), END), FinishHalfOutcome::Already);
+        assert_eq!(table.open(0, 2, 9), [1]);
+        table.undo_finish(undo);
+        assert_eq!(table.open(0, 2, 9), [0, 1]);
+        now(table.finish(half(0), END));
+        assert_eq!((table.count(2), table.count(1)), (1, 0));
+    }
+
+    #[test]
+    fn what_a_slave_sent_to_another_master_is_not_committed_here() {
+        let table = HalfMessageTable::default();
+        // The master died with 10 as its committed offset. The slave has sent everything below 13.
+        table.record_escaped(10..13);
+        let era = table.invalidate();
+        let mut reading = HalfTableLoader::new(TransactionOffsets { half: 13, op: 0 }, END);
+        reading.op(11, HalfMessageState::Moved);
+        reading.finish_escaped(table.escaped_range());
+        assert!(table.replace(reading, era));
+        assert_eq!(table.finish(half(10), END), FinishHalfOutcome::Already);
+        now(table.finish(half(11), END));
+        assert_eq!(table.finish(half(12), END), FinishHalfOutcome::Already);
+        assert_eq!(table.open(0, 15, 9), [13, 14]);
+    }
+
+    #[test]
+    fn an_answer_for_an_earlier_copy_finishes_the_transaction() {
+        let table = known(0);
+        assert!(table.mark_moved(half(0), END));
+        assert!(table.mark_moved(copy(1, 0), END));
+        assert_eq!(table.open(0, 3, 9), [2]);
+        now(table.finish(half(0), END));
+        assert!(table.is_finished(copy(2, 0)));
+        assert_eq!(table.finish(copy(2, 0), END), FinishHalfOutcome::Already);
+        assert_eq!(table.finish(copy(1, 0), END), FinishHalfOutcome::Already);
+        // The copy must not be checked again.
+        assert!(!table.mark_moved(copy(2, 0), END));
+        assert_eq!(table.count(3), 0);
+    }
+
+    #[test]
+    fn what_was_moved_may_still_be_committed_once() {
+        let table = known(0);
+        assert!(table.mark_moved(half(0), END));
+        assert!(table.open(0, 1, 9).is_empty());
+        now(table.finish(half(0), END));
+        assert_eq!(table.finish(half(0), END), FinishHalfOutcome::Already);
+    }
+
+    #[test]
+    fn a_copy_that_fails_leaves_the_half_message_open_unless_it_was_decided() {
+        let table = known(0);
+        for offset in [0, 1] {
+            assert!(table.mark_moved(half(offset), END));
+        }
+        now(table.finish(half(1), END));
+        for offset in [0, 1] {
+            table.reopen(half(offset));
+        }
+        assert_eq!(table.open(0, 2, 9), [0]);
+        assert_eq!(table.finish(half(1), END), FinishHalfOutcome::Already);
+    }
+
+    #[test]
+    fn the_table_is_what_the_op_messages_say() {
+        let table = HalfMessageTable::default();
+        assert_eq!(table.finish(half(3), END), FinishHalfOutcome::NotKnown);
+        let late = table.invalidate();
+        let era = table.invalidate();
+        let mut reading = HalfTableLoader::new(TransactionOffsets { half: 2, op: 1 }, END);
+        for (offset, fate) in [
+            (1, HalfMessageState::Finished),
+            (2, HalfMessageState::Moved),
+            (4, HalfMessageState::Finished),
+            (2, HalfMessageState::Finished),
+        ] {
+            reading.op(offset, fate);
+        }
+        assert!(!table.replace(
+            HalfTableLoader::new(TransactionOffsets::default(), END),
+            late
+        ));
+        assert!(table.replace(reading, era));
+        assert!(table.is_loaded());
+        assert_eq!(table.open(0, 6, 9), [3, 5]);
+        assert_eq!(table.finish(half(1), END), FinishHalfOutcome::Already);
+        // This message is below the committed offset, and no op message that was read refers to it.
+        now(table.finish(half(0), END));
+    }
+
+    #[test]
+    fn offsets_are_committed_when_what_finished_the_messages_is_safe() {
+        let table = known(0);
+        let ends = |op, half, log| TransactionQueueEnds { op, half, log };
+        assert_eq!(table.advance(ends(0, 2, 100), 100), None);
+        now(table.finish(half(0), END));
+        // At the last call, no message was finished yet.
+        assert_eq!(table.advance(ends(1, 2, 200), 100), None);
+        assert_eq!(table.advance(ends(1, 2, 300), 150), None);
+        assert_eq!(table.advance(ends(1, 2, 300), 300), None);
+        assert_eq!(
+            table.advance(ends(1, 2, 300), 300),
+            Some(TransactionOffsets { half: 1, op: 0 }),
+            "the op queue may name the second one, which is open"
+        );
+        now(table.finish(half(1), END));
+        for _ in 0..2 {
+            assert_eq!(table.advance(ends(2, 2, 400), 400), None);
+        }
+        assert_eq!(
+            table.advance(ends(2, 2, 400), 400),
+            Some(TransactionOffsets { half: 2, op: 2 })
+        );
+    }
+
+    #[test]
+    fn the_table_stays_small() {
+        let table = known(0);
+        let end = REMEMBERED + 1_000;
+        for offset in (0..end).rev() {
+            now(table.finish(half(offset), END));
+        }
+        assert_eq!(table.count(end), 0);
+        let words = table.table.lock().fates.words.len();
+        assert!(words as i64 <= REMEMBERED / STATES_PER_WORD + 1, "{words}");
+    }
+
+    #[test]
+    fn the_table_never_grows_beyond_the_half_queue() {
+        let mut fates = HalfStateBitmap::new(0, 64);
+        fates.set(63, HalfMessageState::Finished);
+        fates.set(64, HalfMessageState::Finished);
+        assert_eq!(
+            (fates.words.len(), fates.get(64)),
+            (2, HalfMessageState::Open)
+        );
+        for missing in [half(5), copy(4, 5)] {
+            assert_eq!(
+                known(0).finish(missing, 5),
+                FinishHalfOutcome::NoSuchMessage
+            );
+        }
+    }
+}

@@ -1,0 +1,768 @@
+//! A slave's copies of its master's tables, and its knowledge whether the master answers.
+//!
+//! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21), groups
+//! (201), consumer offsets (43), delay offsets (45) and request modes (402), and a master of ours
+//! also for users. It asks for topics at once when the log contains a message of an unknown topic.
+//! In a dledger group topics and groups are entries of the log
+//! ([`broker_core::metadata::committer`]), so a follower asks only for the rest. This has a thread
+//! of its own, separate from replication. All requests use one connection to the master's main
+//! port; when it closes, the slave knows at once that its master is gone.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin::AdminClient;
+use broker_core::BrokerState;
+use broker_core::delay::timers::PeerTimerProgress;
+use broker_core::metadata::merge::OffsetTable;
+use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
+use broker_core::metadata::topic::{TRANS_HALF_TOPIC, check_attributes};
+use broker_core::metadata::users::UserTable;
+use broker_core::node::role::ReplicaRole;
+use protocol::body::{
+    ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
+    MessageRequestModeSerializeWrapper,
+};
+use protocol::{RemotingCommand, json, request_code, response_code};
+use remoting::{LogThrottle, RemotingClient};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::ha::peer;
+use crate::messaging::transaction_check::GROUP as TRANSACTION_GROUP;
+
+/// A field of request 43 that upstream does not know: one of our slaves asks for the keys behind
+/// this one, because all offsets together may not fit into one frame. The response says where to
+/// continue.
+pub(crate) const OFFSETS_AFTER: &str = "offsetsAfter";
+
+/// A field of the response to request 45 that upstream does not know: all messages that count as
+/// delivered lie below this position of the log.
+pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
+
+/// Asks one of our masters for its users, with a code that upstream does not use.
+pub(crate) const ALL_USERS: i32 = 21_004;
+/// Fields of this request: the version that the slave has, and the name behind which the response
+/// begins.
+pub(crate) const KNOWN_VERSION: &str = "knownVersion";
+pub(crate) const USERS_AFTER: &str = "usersAfter";
+
+/// Limit for one answer of the master.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Topics and groups rarely change and their tables are large, so only each third round asks for
+/// them.
+const METADATA_SYNC_ROUNDS: u32 = 3;
+/// Pause before the master is asked for unknown topics, so that many new topics cause only one
+/// request.
+const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
+/// A slave with messages waits this long for the comparison of its log with the master's before it
+/// copies tables.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limit of the wait of a starting master for the offsets of its slaves.
+const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
+const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
+/// After this many failed rounds the slave asks the name servers again for its master.
+const FAILURES_BEFORE_LOOKUP: u32 = 3;
+/// Limit of offsets that are sent to the master in one round; the rest follows in the next round.
+const MAX_OWN_COMMITS: usize = 500;
+
+/// Starts the thread, which copies while the broker is a slave. `stop` ends it.
+pub(crate) fn start(
+    broker: &Arc<BrokerState>,
+    stop: CancellationToken,
+) -> std::io::Result<std::thread::JoinHandle<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let broker = Arc::clone(broker);
+    std::thread::Builder::new()
+        .name("slave-metadata".to_owned())
+        .spawn(move || {
+            runtime.block_on(async move {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    () = SlaveSynchronizer::new(broker).run() => {}
+                }
+            });
+        })
+}
+
+struct SlaveSynchronizer {
+    broker: Arc<BrokerState>,
+    client: RemotingClient,
+    /// Address for requests to the master.
+    master: String,
+    /// The consumer offsets of the master's last response; empty after the master was away.
+    seen: Option<OffsetTable>,
+    /// Offsets of delayed messages that cannot be used yet, and the position that the log must
+    /// reach.
+    delays: Option<(u64, DelayOffsetSerializeWrapper)>,
+    /// Topics that the master does not know either. They are not asked for again until its table
+    /// changes or the next round.
+    absent: HashSet<Box<str>>,
+    /// The master did not give its users.
+    knows_no_users: bool,
+}
+
+impl SlaveSynchronizer {
+    fn new(broker: Arc<BrokerState>) -> Self {
+        Self {
+            client: broker.node.client(),
+            broker,
+            master: String::new(),
+            seen: None,
+            delays: None,
+            absent: HashSet::new(),
+            knows_no_users: false,
+        }
+    }
+
+    async fn run(mut self) {
+        let mut roles = self.broker.node.role.subscribe();
+        loop {
+            let role = Arc::clone(&roles.borrow_and_update());
+            match &role.master.address {
+                Some(master) if role.role == ReplicaRole::Slave => {
+                    let (broker, master) = (Arc::clone(&self.broker), master.clone());
+                    let elsewhere = async {
+                        loop {
+                            if roles.changed().await.is_err() {
+                                std::future::pending::<()>().await;
+                            }
+                            let now = roles.borrow_and_update();
+                            if now.role != ReplicaRole::Slave
+                                || now.master.address.as_deref() != Some(&*master)
+                            {
+                                return;
+                            }
+                        }
+                    };
+                    tokio::select! {
+                        () = self.follow(&master) => {}
+                        () = elsewhere => roles.mark_changed(),
+                    }
+                    broker.copies.set_master_connection(None);
+                    self.client.disconnect(&self.master);
+                    self.seen = None;
+                    self.delays = None;
+                }
+                _ => {}
+            }
+            if roles.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Copies in rounds from one master until the caller ends it. `told` is the master's address
+    /// according to the name servers.
+    async fn follow(&mut self, told: &str) {
+        let mut round: u32 = 0;
+        let mut failed: u32 = 0;
+        let mut outage = LogThrottle::default();
+        loop {
+            let begun = Instant::now();
+            if round == 0 {
+                self.master = peer::main_address(&self.client, &self.broker, told).await;
+            }
+            let master = self.master.clone();
+            match self
+                .round(&master, round.is_multiple_of(METADATA_SYNC_ROUNDS))
+                .await
+            {
+                Ok(()) => {
+                    if let Some(after) = outage.record_success(std::time::Instant::now()) {
+                        tracing::info!(master, ?after, "the master answers again");
+                    }
+                    failed = 0;
+                    round = round.wrapping_add(1);
+                }
+                Err(error) => {
+                    if outage.record_failure(std::time::Instant::now(), &error) {
+                        tracing::warn!(
+                            "cannot copy topics, groups and offsets from the master {master}: {error}. This slave tries again every second. Check that it can reach this address, which the master registered (brokerIP1)"
+                        );
+                    }
+                    self.lost();
+                    failed += 1;
+                    // The master may have another address now.
+                    if failed.is_multiple_of(FAILURES_BEFORE_LOOKUP) {
+                        self.broker.node.registrar.register_all();
+                    }
+                    round = 0;
+                }
+            }
+            let every = self.broker.node.config().slave_sync_interval_ms;
+            let next = begun + Duration::from_millis(u64::try_from(every).unwrap_or(0));
+            self.wait_next_round(&master, next).await;
+        }
+    }
+
+    fn lost(&mut self) {
+        self.broker.copies.set_master_connection(None);
+        self.seen = None;
+        self.delays = None;
+        self.absent.clear();
+    }
+
+    /// Waits for the next round. Meanwhile it copies topics at once when the log contains an
+    /// unknown one.
+    async fn wait_next_round(&mut self, master: &str, until: Instant) {
+        let broker = Arc::clone(&self.broker);
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep_until(until) => return,
+                () = broker.copies.wanted.notified() => {}
+            }
+            tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
+            if self.has_unknown() && self.unknown_topics(master).await.is_err() {
+                self.lost();
+                return;
+            }
+        }
+    }
+
+    /// Removes topics from the unknown ones that are known now, or that the master does not know
+    /// either. Returns whether any are left.
+    fn has_unknown(&self) -> bool {
+        let table = self.broker.metadata.topics.table();
+        let mut unknown = self.broker.copies.unknown.lock();
+        unknown.retain(|topic| table.get(topic).is_none() && !self.absent.contains(topic));
+        !unknown.is_empty()
+    }
+
+    async fn unknown_topics(&mut self, master: &str) -> Result<(), String> {
+        // Topics that become unknown while the response is on its way need another request.
+        let unknown = std::mem::take(&mut *self.broker.copies.unknown.lock());
+        self.may_copy(master).await?;
+        self.topics(master).await?;
+        let table = self.broker.metadata.topics.table();
+        let (known, absent): (Vec<_>, Vec<_>) =
+            unknown.into_iter().partition(|t| table.get(t).is_some());
+        if !known.is_empty() {
+            tracing::info!(topics = ?known, "found new topics in the log and copied them from the master");
+        }
+        self.absent.extend(absent);
+        Ok(())
+    }
+
+    /// Refuses to copy from a master that is not serving yet: it may have lost its tables, and
+    /// copies them back from this slave. Also refuses a master whose log does not fit this one.
+    async fn may_copy(&self, master: &str) -> Result<(), String> {
+        let broker = &self.broker;
+        if broker.node.settings.raw.enable_dleger_commit_log {
+            return Ok(());
+        }
+        if crate::ha::is_undecided(&self.client, master).await {
+            return Err(format!("{master} does not serve as master yet"));
+        }
+        let holds = broker.store.written() > broker.store.min_phy_offset();
+        let until = Instant::now() + COMPARISON_TIMEOUT;
+        while holds && broker.link.status().refused.is_none() && Instant::now() < until {
+            tokio::time::sleep(COMPARISON_PAUSE).await;
+        }
+        match broker.link.status().refused {
+            Some(true) => Err(format!(
+                "the log of {master} has nothing in common with this slave's log"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn round(&mut self, master: &str, tables: bool) -> Result<(), String> {
+        self.may_copy(master).await?;
+        if tables && !self.broker.metadata.agreement.is_shared() {
+            self.absent.clear();
+            self.topics(master).await?;
+            self.groups(master).await?;
+            self.users(master).await?;
+        }
+        self.offsets(master).await?;
+        self.delays(master).await?;
+        if tables {
+            self.request_modes(master).await?;
+        }
+        let broker = &self.broker;
+        let connection = self.client.connection(master).await;
+        broker.copies.set_master_connection(connection.ok());
+        broker.copies.record_sync(broker.node.clock.now_ms());
+        Ok(())
+    }
+
+    async fn topics(&self, master: &str) -> Result<(), String> {
+        let known = *self.broker.metadata.topics.table().version();
+        let admin = admin(&self.client);
+        let table = admin.changed_topic_configs(master, Some(known)).await;
+        let Some(table) = table.map_err(|e| e.to_string())? else {
+            return Ok(());
+        };
+        let (version, topics) = (table.data_version, table.topic_config_table);
+        // A slave with an incomplete copy must not look as if it could replace its master.
+        topics.values().try_for_each(check_attributes)?;
+        self.broker
+            .metadata
+            .topics
+            .sync_from_master(version, topics);
+        Ok(())
+    }
+
+    async fn groups(&self, master: &str) -> Result<(), String> {
+        let known = self.broker.metadata.groups.data_version();
+        let admin = admin(&self.client);
+        let groups = admin.changed_subscription_groups(master, Some(known)).await;
+        if let Some(groups) = groups.map_err(|e| e.to_string())? {
+            self.broker.metadata.groups.sync_from_master(groups);
+        }
+        Ok(())
+    }
+
+    async fn users(&mut self, master: &str) -> Result<(), String> {
+        let known = self.broker.metadata.users.data_version();
+        match fetch_users(&self.broker, &self.client, master, Some(known)).await? {
+            UserSyncResponse::Same => {}
+            UserSyncResponse::Table(table) => self.broker.metadata.users.sync_from_master(table),
+            UserSyncResponse::Withheld(reason) => {
+                if !std::mem::replace(&mut self.knows_no_users, true) {
+                    tracing::warn!(
+                        master,
+                        "users are not copied from the master: {reason}. Master and slaves need the same innerClientAuthenticationCredentials"
+                    );
+                }
+                return Ok(());
+            }
+        }
+        self.knows_no_users = false;
+        Ok(())
+    }
+
+    async fn offsets(&mut self, master: &str) -> Result<(), String> {
+        let body = offsets_of(&self.client, master).await?;
+        self.broker
+            .metadata
+            .offsets
+            .sync_from_master(self.seen.as_ref(), &body);
+        let seen = self.seen.insert(body.offset_table);
+        push_commits_to_master(&self.broker, &self.client, master, seen).await
+    }
+
+    /// The offsets are used only when the log of this slave contains the delivered messages.
+    /// Otherwise these would be lost together with the master.
+    async fn delays(&mut self, master: &str) -> Result<(), String> {
+        let told = delays_of(&self.client, master).await?;
+        let confirmed = self.broker.store.confirm_offset();
+        let holds = |delays: &(u64, _)| delays.0 <= confirmed;
+        if let Some((_, body)) = self.delays.take_if(|delays| holds(delays)) {
+            self.broker.schedule.sync_from_master(body);
+        }
+        match told {
+            Some(told) if holds(&told) => {
+                self.delays = None;
+                self.broker.schedule.sync_from_master(told.1);
+            }
+            // Under load this log is always slightly behind, so an older response is kept until it
+            // can be used.
+            told => self.delays = self.delays.take().or(told),
+        }
+        if let Some(heard) = fetch_timer_progress(&self.broker, &self.client, master, true).await {
+            self.broker.timers.apply_peer_progress(heard);
+        }
+        Ok(())
+    }
+
+    async fn request_modes(&self, master: &str) -> Result<(), String> {
+        if let Some(body) = fetch_request_modes(&self.client, master).await? {
+            self.broker.metadata.request_modes.sync_from_master(body);
+        }
+        Ok(())
+    }
+}
+
+/// Sends the master the offsets that consumers committed to this slave while the master was away,
+/// with the request that consumers use (15). A master of ours has already asked for them before it
+/// served; a stock master does not ask.
+async fn push_commits_to_master(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    master: &str,
+    seen: &mut OffsetTable,
+) -> Result<(), String> {
+    for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
+        let SlaveOffsetCommit {
+            group,
+            topic,
+            queue_id,
+            offset,
+        } = commit;
+        // These tables are copies of the master's, and the master refuses offsets of unknown topics
+        // and groups.
+        if broker.metadata.groups.find(&group).is_none()
+            || broker.metadata.topics.get(&topic).is_none()
+        {
+            continue;
+        }
+        let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
+            .with_ext("consumerGroup", &group)
+            .with_ext("topic", &topic)
+            .with_ext("queueId", queue_id.to_string())
+            .with_ext("commitOffset", offset.to_string());
+        let response = client.invoke(master, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        if response.code == response_code::SUCCESS {
+            tracing::info!(
+                group,
+                topic,
+                queue_id,
+                offset,
+                "sent the master an offset that was committed to this slave"
+            );
+            // The master's next response then contains nothing new for this queue, and does not
+            // overwrite later commits to this slave.
+            let queues = seen.entry(format!("{topic}@{group}")).or_default();
+            queues.insert(queue_id, offset);
+        } else {
+            tracing::debug!(
+                group,
+                topic,
+                code = response.code,
+                "the master refused an offset"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The progress of a slave: how far consumers have read, and which waiting messages are delivered.
+struct SlaveProgress {
+    slave: String,
+    offsets: Result<ConsumerOffsetSerializeWrapper, String>,
+    delays: Result<Option<(u64, DelayOffsetSerializeWrapper)>, String>,
+    timers: Option<PeerTimerProgress>,
+}
+
+/// Asks all of these slaves at the same time.
+async fn fetch_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) -> Vec<SlaveProgress> {
+    let mut asked = JoinSet::new();
+    for slave in slaves {
+        let (broker, client, slave) = (Arc::clone(broker), client.clone(), slave.clone());
+        asked.spawn(async move {
+            let both = async {
+                let timers = fetch_timer_progress(&broker, &client, &slave, false).await;
+                (
+                    offsets_of(&client, &slave).await,
+                    delays_of(&client, &slave).await,
+                    timers,
+                )
+            };
+            let (offsets, delays, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, both)
+                .await
+                .unwrap_or_else(|_| (Err("no answer in time".to_owned()), Ok(None), None));
+            SlaveProgress {
+                slave,
+                offsets,
+                delays,
+                timers,
+            }
+        });
+    }
+    let mut responses = Vec::new();
+    while let Some(response) = asked.join_next().await {
+        responses.extend(response.ok());
+    }
+    responses
+}
+
+/// Copies the offsets of consumers and delay levels and the progress of timers from the slaves,
+/// before the master serves. A slave that does not answer in time sends its consumers' offsets when
+/// it follows again.
+pub(crate) async fn recover_offsets(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) {
+    let mut tables = Vec::new();
+    for response in fetch_progress(broker, client, slaves).await {
+        let SlaveProgress {
+            slave,
+            offsets,
+            delays,
+            timers,
+        } = response;
+        if let Some(timers) = timers {
+            broker.timers.apply_peer_progress(timers);
+        }
+        match offsets {
+            Ok(offsets) => tables.push(offsets),
+            Err(error) => tracing::warn!(
+                slave,
+                error,
+                "a slave did not return its consumer offsets; serving without them"
+            ),
+        }
+        match delays {
+            Ok(Some((_, delays))) => broker.schedule.recover_from_slave(delays),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(
+                slave,
+                error,
+                "a slave did not return the offsets of its delay levels"
+            ),
+        }
+    }
+    if !tables.is_empty() {
+        merge_offsets(broker, &tables);
+        broker.metadata.offsets.persist(&broker.metadata.saver);
+    }
+}
+
+/// Takes the consumer offsets of slaves. If one of them has moved the offset of the half messages,
+/// it has sent the open ones to another master.
+fn merge_offsets(broker: &BrokerState, tables: &[ConsumerOffsetSerializeWrapper]) {
+    let offsets = &broker.metadata.offsets;
+    let half = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
+    let before = half().unwrap_or(0);
+    offsets.recover_from_slaves(tables);
+    let after = half().unwrap_or(0);
+    if after > before {
+        broker.half_messages.record_escaped(before..after);
+    }
+}
+
+/// Copies the progress of other slaves, before this slave acts for the master. One of them may have
+/// acted before.
+pub(crate) async fn merge_slave_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slaves: &[String],
+) {
+    for response in fetch_progress(broker, client, slaves).await {
+        if let Some(timers) = response.timers {
+            broker.timers.apply_peer_progress(timers);
+        }
+        if let Ok(Some((_, delays))) = response.delays {
+            broker.schedule.recover_from_slave(delays);
+        }
+        let Ok(offsets) = response.offsets else {
+            continue;
+        };
+        // Only these offsets may be newer than those of this slave.
+        for (key, queues) in offsets.slave_commit_table.unwrap_or_default() {
+            let Some((topic, group)) = split_key(&key) else {
+                continue;
+            };
+            for queue in queues.keys() {
+                let told = offsets
+                    .offset_table
+                    .get(&key)
+                    .and_then(|all| all.get(queue));
+                let own = broker.metadata.offsets.query(group, topic, *queue);
+                if let Some(told) = told.filter(|told| own.is_none_or(|own| own < **told)) {
+                    broker.metadata.offsets.commit(group, topic, *queue, *told);
+                }
+            }
+        }
+    }
+}
+
+/// Copies the tables of a slave back to a master that may have lost them. They are on disk when
+/// this returns. `whole`: the master's volume was lost.
+pub(crate) async fn recover_metadata(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slave: &str,
+    whole: bool,
+) -> Result<(), String> {
+    let topics = admin(client).topic_configs(slave).await;
+    let topics = topics.map_err(|e| e.to_string())?;
+    let groups = admin(client).subscription_groups(slave).await;
+    let groups = groups.map_err(|e| e.to_string())?;
+    let offsets = offsets_of(client, slave).await?;
+    let delays = delays_of(client, slave).await?;
+    let modes = fetch_request_modes(client, slave).await?;
+    let users = fetch_users(broker, client, slave, None).await?;
+    broker.metadata.topics.recover_from_slave(
+        topics.data_version,
+        topics.topic_config_table,
+        whole,
+    );
+    broker.metadata.groups.recover_from_slave(groups, whole);
+    match users {
+        UserSyncResponse::Table(users) => broker.metadata.users.recover_from_slave(users, whole),
+        UserSyncResponse::Same => {}
+        UserSyncResponse::Withheld(reason) => {
+            tracing::warn!(slave, "users are not copied back from the slave: {reason}");
+        }
+    }
+    merge_offsets(broker, &[offsets]);
+    if let Some((_, delays)) = delays {
+        broker.schedule.recover_from_slave(delays);
+    }
+    if let Some(timers) = fetch_timer_progress(broker, client, slave, false).await {
+        broker.timers.apply_peer_progress(timers);
+    }
+    if let Some(modes) = modes.filter(|_| whole) {
+        broker.metadata.request_modes.sync_from_master(modes);
+    }
+    broker.metadata.offsets.persist(&broker.metadata.saver);
+    let saving = Arc::clone(broker);
+    let saved = tokio::task::spawn_blocking(move || saving.metadata.saver.flush()).await;
+    match saved {
+        Ok(true) => Ok(()),
+        _ => Err("its tables could not be saved".to_owned()),
+    }
+}
+
+fn admin(client: &RemotingClient) -> AdminClient {
+    AdminClient::new(client.clone(), "").with_timeout(CALL_TIMEOUT)
+}
+
+async fn ask(
+    client: &RemotingClient,
+    address: &str,
+    request: RemotingCommand,
+) -> Result<RemotingCommand, String> {
+    let code = request.code;
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    match response.code {
+        response_code::SUCCESS => Ok(response),
+        other => Err(format!(
+            "request {code} was answered {other} {}",
+            response.remark.unwrap_or_default()
+        )),
+    }
+}
+
+async fn offsets_of(
+    client: &RemotingClient,
+    address: &str,
+) -> Result<ConsumerOffsetSerializeWrapper, String> {
+    let mut all = ConsumerOffsetSerializeWrapper::default();
+    let mut after = String::new();
+    loop {
+        let request = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
+            .with_ext(OFFSETS_AFTER, after.as_str());
+        let response = ask(client, address, request).await?;
+        let part: ConsumerOffsetSerializeWrapper = read(&response)?;
+        // The version of the first part counts: later parts may contain newer rows, but never older
+        // ones.
+        all.data_version = all.data_version.or(part.data_version);
+        all.offset_table.extend(part.offset_table);
+        if let Some(commits) = part.slave_commit_table {
+            all.slave_commit_table
+                .get_or_insert_default()
+                .extend(commits);
+        }
+        match response.ext(OFFSETS_AFTER) {
+            Some(last) if *last > *after => after = last.to_owned(),
+            _ => return Ok(all),
+        }
+    }
+}
+
+async fn delays_of(
+    client: &RemotingClient,
+    address: &str,
+) -> Result<Option<(u64, DelayOffsetSerializeWrapper)>, String> {
+    let request =
+        RemotingCommand::request(request_code::GET_ALL_DELAY_OFFSET).with_ext(DELIVERED_BELOW, "");
+    let response = ask(client, address, request).await?;
+    // The response may be empty if the master has never delayed a message.
+    if response.body.is_empty() {
+        return Ok(None);
+    }
+    let below = response.ext(DELIVERED_BELOW).and_then(|at| at.parse().ok());
+    Ok(Some((below.unwrap_or(0), read(&response)?)))
+}
+
+/// Asks a broker for the progress of timer messages (60). A 4.9 broker does not know this request,
+/// and timers may be switched off.
+async fn fetch_timer_progress(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    address: &str,
+    is_master: bool,
+) -> Option<PeerTimerProgress> {
+    let request = RemotingCommand::request(request_code::GET_TIMER_CHECK_POINT);
+    let response = ask(client, address, request).await.ok()?;
+    PeerTimerProgress::decode(&response.body, broker.store.written(), is_master)
+}
+
+/// What a broker answers when it is asked for its users.
+enum UserSyncResponse {
+    /// They have not changed, or there is no user for the request.
+    Same,
+    Table(UserTable),
+    /// The broker does not give them to this one.
+    Withheld(String),
+}
+
+/// Asks a broker for its users. They have passwords, so this needs a super user. `known`: the
+/// version that this broker has.
+async fn fetch_users(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    address: &str,
+    known: Option<DataVersion>,
+) -> Result<UserSyncResponse, String> {
+    if broker.node.settings.credentials.is_none() {
+        return Ok(UserSyncResponse::Same);
+    }
+    let known = known.and_then(|known| serde_json::to_string(&known).ok());
+    let mut table = UserTable::default();
+    let mut after = String::new();
+    loop {
+        let request = RemotingCommand::request(ALL_USERS)
+            .with_ext(KNOWN_VERSION, known.as_deref().unwrap_or_default())
+            .with_ext(USERS_AFTER, after.as_str());
+        let response = client.invoke(address, request, CALL_TIMEOUT).await;
+        let response = response.map_err(|e| e.to_string())?;
+        match response.code {
+            response_code::SUCCESS if response.body.is_empty() => {
+                return Ok(UserSyncResponse::Same);
+            }
+            response_code::SUCCESS => {}
+            // A stock broker has its users for itself.
+            response_code::REQUEST_CODE_NOT_SUPPORTED => return Ok(UserSyncResponse::Same),
+            _ => {
+                return Ok(UserSyncResponse::Withheld(
+                    response.remark.unwrap_or_default(),
+                ));
+            }
+        }
+        let part: UserTable = read(&response)?;
+        if !after.is_empty() && part.data_version != table.data_version {
+            return Err("the users changed while they were copied".to_owned());
+        }
+        table.data_version = part.data_version;
+        table.users.extend(part.users);
+        match response.ext(USERS_AFTER) {
+            Some(last) if *last > *after => after = last.to_owned(),
+            _ => return Ok(UserSyncResponse::Table(table)),
+        }
+    }
+}
+
+/// A 4.9 broker does not know this request.
+async fn fetch_request_modes(
+    client: &RemotingClient,
+    address: &str,
+) -> Result<Option<MessageRequestModeSerializeWrapper>, String> {
+    let request = RemotingCommand::request(request_code::GET_ALL_MESSAGE_REQUEST_MODE);
+    let response = client.invoke(address, request, CALL_TIMEOUT).await;
+    let response = response.map_err(|e| e.to_string())?;
+    if response.code == response_code::SUCCESS && !response.body.is_empty() {
+        read(&response).map(Some)
+    } else {
+        Ok(None)
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(response: &RemotingCommand) -> Result<T, String> {
+    json::from_slice(&response.body).map_err(|e| format!("an answer that cannot be read: {e}"))
+}

@@ -1,0 +1,10 @@
+//! The CommitLog: its files, the formats of records and Raft frames, and its tail in memory.
+
+pub(crate) mod frame;
+pub(crate) mod lmq;
+pub(crate) mod record;
+pub(crate) mod ring;
+#[cfg(test)]
+mod ring_tests;
+pub(crate) mod scan;
+pub(crate) mod segment;

@@ -1,0 +1,77 @@
+//! Light queues (`%LMQ%…`), which rocketmq-mqtt uses: one record is in its own queue and in any
+//! number of these.
+//!
+//! A record names them in the property INNER_MULTI_DISPATCH. The store adds its offsets in them, in
+//! the same order, as INNER_MULTI_QUEUE_OFFSET. So they can be rebuilt from the log like all other
+//! queues.
+
+use std::collections::HashSet;
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
+
+use crate::commit_log::record;
+use crate::commit_log::record::{MAX_TOPIC, SCHEDULE_TOPIC, StoredRecord};
+
+/// Begin of the names of light queues. Each is queue 0 of a topic with this name.
+pub const LIGHT_QUEUE_PREFIX: &str = "%LMQ%";
+pub(crate) const NAMES: &str = "INNER_MULTI_DISPATCH";
+pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
+/// Between two names, and between two offsets.
+pub(crate) const SEPARATOR: char = ',';
+/// Begins of topics whose records are in no light queue, although they may name some: these records
+/// are not delivered yet, or are delivered again to one group.
+const EXCLUDED_TOPIC_PREFIXES: &[&str] = &[
+    "%RETRY%",
+    "rmq_sys_",
+    "RMQ_SYS_",
+    "TRANS_CHECK_MAX_TIME_TOPIC",
+    SCHEDULE_TOPIC,
+];
+
+pub(crate) static NAMED: LazyLock<Finder<'static>> =
+    LazyLock::new(|| Finder::new(b"INNER_MULTI_DISPATCH\x01"));
+
+/// Whether this can be the name of a light queue. Like upstream, it may contain anything but a
+/// slash.
+pub fn is_light_queue(topic: &str) -> bool {
+    topic.len() > LIGHT_QUEUE_PREFIX.len()
+        && topic.len() <= MAX_TOPIC
+        && topic.starts_with(LIGHT_QUEUE_PREFIX)
+        && !topic.contains(['/', '\0'])
+}
+
+/// The light queues among these names, each once, with its place in the list.
+pub(crate) fn light_queues(names: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut seen = HashSet::new();
+    names
+        .split(SEPARATOR)
+        .enumerate()
+        .filter(move |(_, name)| is_light_queue(name) && seen.insert(*name))
+}
+
+pub(crate) fn may_be_in_light_queues(topic: &str) -> bool {
+    !EXCLUDED_TOPIC_PREFIXES
+        .iter()
+        .any(|begin| topic.starts_with(begin))
+}
+
+/// The light queues that contain this record, with its offsets in them.
+pub(crate) fn lmq_offsets(record: &StoredRecord<'_>) -> Vec<(String, i64)> {
+    if NAMED.find(record.properties).is_none()
+        || !may_be_in_light_queues(record.topic)
+        || !record::enters_queue(record.sys_flag)
+    {
+        return Vec::new();
+    }
+    let (Some(names), Some(offsets)) = (record.property(NAMES), record.property(OFFSETS)) else {
+        return Vec::new();
+    };
+    let offsets: Vec<Option<i64>> = offsets
+        .split(SEPARATOR)
+        .map(|offset| offset.parse().ok().filter(|offset| *offset >= 0))
+        .collect();
+    light_queues(&names)
+        .filter_map(|(at, name)| Some((name.to_owned(), (*offsets.get(at)?)?)))
+        .collect()
+}

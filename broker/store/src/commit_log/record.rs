@@ -1,0 +1,410 @@
+//! The format of a record in the CommitLog, with its parser and the checks for valid records.
+//!
+//! | field | size | | field | size |
+//! |---|---|---|---|---|
+//! | totalSize | 4 | | bornTimestamp | 8 |
+//! | magicCode | 4 | | bornHost | 8 or 20 (sysFlag 0x10) |
+//! | bodyCRC | 4 | | storeTimestamp | 8 |
+//! | queueId | 4 | | storeHost | 8 or 20 (sysFlag 0x20) |
+//! | flag | 4 | | reconsumeTimes | 4 |
+//! | queueOffset | 8 | | preparedTransactionOffset | 8 |
+//! | physicalOffset | 8 | | body | 4 + n |
+//! | sysFlag | 4 | | topic, properties | 1 (V2: 2) + n, 2 + n |
+//!
+//! All integers are big-endian. The crate `remoting` also has a parser for this format, but the
+//! store must not depend on that crate.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use crate::commit_log::lmq;
+
+pub(crate) const MAGIC_V1: i32 = -626_843_481;
+/// Format with a two-byte topic length, used only if the topic is longer than 127 bytes.
+pub(crate) const MAGIC_V2: i32 = -626_843_477;
+/// Magic of the blank record, which fills the rest of a file if the next record does not fit.
+pub(crate) const BLANK_MAGIC: i32 = -875_286_124;
+/// This much space must remain after each record, for a blank record.
+pub(crate) const END_FILE_MIN_BLANK: u64 = 8;
+
+pub(crate) const BORN_HOST_V6: i32 = 0x10;
+pub(crate) const STORE_HOST_V6: i32 = 0x20;
+const TRANSACTION_MASK: i32 = 0xC;
+const TRANSACTION_PREPARED: i32 = 0x4;
+const TRANSACTION_ROLLBACK: i32 = 0xC;
+
+pub(crate) const MAX_TOPIC_V1: usize = 127;
+pub(crate) const MAX_TOPIC: usize = 255;
+pub(crate) const MAX_PROPERTIES: usize = 32_767;
+/// Largest size of a record before its body, with two IPv6 hosts.
+pub(crate) const MAX_HEAD: usize = 88 + 24;
+/// Size of the shortest possible record, with empty body, topic and properties.
+const MIN_RECORD: usize = 88 + 1 + 2;
+/// A record may exceed the limit of the body by this much (upstream 5.x `MessageExtEncoder`).
+pub(crate) const RECORD_OVERHEAD: usize = 64 << 10;
+
+pub(crate) const QUEUE_OFFSET_AT: usize = 20;
+pub(crate) const PHY_OFFSET_AT: usize = 28;
+pub(crate) const SYS_FLAG_AT: usize = 36;
+const BORN_HOST_AT: usize = 48;
+
+pub(crate) const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
+/// Delay that upstream uses for a level that is not configured.
+const UNKNOWN_LEVEL_DELAY_MS: i64 = 1_000;
+
+pub(crate) fn enters_queue(sys_flag: i32) -> bool {
+    !matches!(
+        sys_flag & TRANSACTION_MASK,
+        TRANSACTION_PREPARED | TRANSACTION_ROLLBACK
+    )
+}
+
+pub(crate) fn is_indexed(sys_flag: i32) -> bool {
+    sys_flag & TRANSACTION_MASK != TRANSACTION_ROLLBACK
+}
+
+pub(crate) fn i32_at(bytes: &[u8], at: usize) -> Option<i32> {
+    Some(i32::from_be_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+}
+
+pub(crate) fn i64_at(bytes: &[u8], at: usize) -> Option<i64> {
+    Some(i64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+}
+
+pub(crate) fn store_time_at(sys_flag: i32) -> usize {
+    BORN_HOST_AT + if sys_flag & BORN_HOST_V6 != 0 { 20 } else { 8 }
+}
+
+/// What is at a position of the log.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PeekedRecord {
+    Record {
+        size: usize,
+    },
+    Blank {
+        size: usize,
+    },
+    /// Neither a record nor a blank record, for example zeros.
+    Nothing,
+}
+
+/// The start of a blank record that fills `rest` bytes.
+pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
+    let mut head = [0; END_FILE_MIN_BLANK as usize];
+    head[..4].copy_from_slice(&(rest as i32).to_be_bytes());
+    head[4..].copy_from_slice(&BLANK_MAGIC.to_be_bytes());
+    head
+}
+
+/// Identifies what starts here by the first 8 bytes.
+pub(crate) fn peek(bytes: &[u8]) -> PeekedRecord {
+    let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
+        return PeekedRecord::Nothing;
+    };
+    let Ok(size) = usize::try_from(size) else {
+        return PeekedRecord::Nothing;
+    };
+    match magic {
+        MAGIC_V1 | MAGIC_V2 if size >= MIN_RECORD => PeekedRecord::Record { size },
+        BLANK_MAGIC if size >= END_FILE_MIN_BLANK as usize => PeekedRecord::Blank { size },
+        _ => PeekedRecord::Nothing,
+    }
+}
+
+/// The positions of a record's parts that depend on variable lengths.
+struct RecordLayout {
+    store_time_at: usize,
+    body: Range<usize>,
+    topic: Range<usize>,
+    properties_at: usize,
+}
+
+impl RecordLayout {
+    /// Returns `None` if the lengths in the record do not match the length of `bytes`, which must
+    /// start like a record.
+    #[inline]
+    fn of(bytes: &[u8]) -> Option<Self> {
+        let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
+        let store_time_at = store_time_at(sys_flag);
+        let store_host = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
+        let body_len_at = store_time_at + 8 + store_host + 12;
+        let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
+        let body_at = body_len_at + 4;
+        let topic_len_at = body_at.checked_add(body_len)?;
+        let (topic_at, topic_len) = if i32_at(bytes, 4)? == MAGIC_V2 {
+            let len = bytes.get(topic_len_at..topic_len_at + 2)?;
+            (
+                topic_len_at + 2,
+                usize::from(u16::from_be_bytes([len[0], len[1]])),
+            )
+        } else {
+            (topic_len_at + 1, usize::from(*bytes.get(topic_len_at)?))
+        };
+        let properties_at = topic_at + topic_len + 2;
+        let len = bytes.get(properties_at - 2..properties_at)?;
+        let properties_len = usize::from(u16::from_be_bytes([len[0], len[1]]));
+        (properties_at + properties_len == bytes.len()).then_some(Self {
+            store_time_at,
+            body: body_at..topic_len_at,
+            topic: topic_at..topic_at + topic_len,
+            properties_at,
+        })
+    }
+
+    fn is_body_valid(&self, bytes: &[u8]) -> bool {
+        let crc = bytes.get(self.body.clone()).map(crc32fast::hash);
+        crc.is_some_and(|crc| i32_at(bytes, 8) == Some((crc & 0x7fff_ffff) as i32))
+    }
+}
+
+/// Whether `bytes` are exactly one valid record for this position. Checks the same as
+/// [`Record::parse`] with its CRC check, but is faster.
+pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
+    let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
+    peek(bytes) == PeekedRecord::Record { size: bytes.len() }
+        && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
+        && RecordLayout::of(bytes).is_some_and(|layout| {
+            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
+        })
+}
+
+/// The properties of the one record that stands here.
+pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(RecordLayout::of(bytes)?.properties_at..)
+}
+
+/// A record read back, borrowed from its bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredRecord<'a> {
+    pub(crate) size: usize,
+    pub(crate) queue_id: i32,
+    pub(crate) queue_offset: i64,
+    pub(crate) phy_offset: u64,
+    pub(crate) sys_flag: i32,
+    pub(crate) store_timestamp: i64,
+    pub(crate) body_len: usize,
+    pub(crate) topic: &'a str,
+    pub(crate) properties: &'a [u8],
+}
+
+impl<'a> StoredRecord<'a> {
+    /// Parses a record. Returns `None` if the magic or a length is wrong, or the body's CRC if
+    /// `check_crc` is set. `bytes` may be longer than the record.
+    pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
+        let PeekedRecord::Record { size } = peek(bytes) else {
+            return None;
+        };
+        let bytes = bytes.get(..size)?;
+        let layout = RecordLayout::of(bytes)?;
+        let topic = std::str::from_utf8(bytes.get(layout.topic.clone())?).ok()?;
+        if check_crc && !layout.is_body_valid(bytes) {
+            return None;
+        }
+        Some(Self {
+            size,
+            queue_id: i32_at(bytes, 12)?,
+            queue_offset: i64_at(bytes, QUEUE_OFFSET_AT)?,
+            phy_offset: u64::try_from(i64_at(bytes, PHY_OFFSET_AT)?).ok()?,
+            sys_flag: i32_at(bytes, SYS_FLAG_AT)?,
+            store_timestamp: i64_at(bytes, layout.store_time_at)?,
+            body_len: layout.body.len(),
+            topic,
+            properties: &bytes[layout.properties_at..],
+        })
+    }
+
+    pub(crate) fn property(&self, name: &str) -> Option<Cow<'a, str>> {
+        property(self.properties, name)
+    }
+
+    /// Its offset in this queue; `None` if the queue does not contain it.
+    pub(crate) fn offset_in(&self, topic: &str, queue_id: i32) -> Option<i64> {
+        if self.topic == topic && self.queue_id == queue_id {
+            return enters_queue(self.sys_flag).then_some(self.queue_offset);
+        }
+        if queue_id != 0 || !lmq::is_light_queue(topic) {
+            return None;
+        }
+        lmq::lmq_offsets(self)
+            .into_iter()
+            .filter(|(name, _)| name == topic)
+            .map(|(_, offset)| offset)
+            .next()
+    }
+
+    /// The hash of the tags, or the due time of a delayed message (upstream
+    /// `CommitLog.checkMessageAndReturnSize`).
+    pub(crate) fn tags_code(&self, delay_levels_ms: &[i64]) -> i64 {
+        let tags = self
+            .property("TAGS")
+            .map_or(0, |tags| i64::from(java_hash(0, &tags)));
+        if self.topic != SCHEDULE_TOPIC {
+            return tags;
+        }
+        let Some(level) = self.property("DELAY").and_then(|v| v.parse::<i64>().ok()) else {
+            return tags;
+        };
+        if level <= 0 {
+            return tags;
+        }
+        let index = usize::try_from(level - 1)
+            .unwrap_or(usize::MAX)
+            .min(delay_levels_ms.len().saturating_sub(1));
+        self.store_timestamp
+            + delay_levels_ms
+                .get(index)
+                .copied()
+                .unwrap_or(UNKNOWN_LEVEL_DELAY_MS)
+    }
+}
+
+/// Returns a property. As in upstream's parser, entries without a separator or with an empty value
+/// are ignored.
+pub(crate) fn property<'a>(properties: &'a [u8], name: &str) -> Option<Cow<'a, str>> {
+    properties.split(|b| *b == 2).find_map(|entry| {
+        let value = entry.strip_prefix(name.as_bytes())?.strip_prefix(&[1])?;
+        (!value.is_empty()).then(|| String::from_utf8_lossy(value))
+    })
+}
+
+/// Whether this entry of the properties has this name.
+pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
+    let value = entry.strip_prefix(name.as_bytes());
+    value.is_some_and(|value| value.first() == Some(&1))
+}
+
+/// Reads the store timestamp from the start of a record.
+pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
+    let PeekedRecord::Record { .. } = peek(head) else {
+        return None;
+    };
+    i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
+}
+/// Number of bytes that `store_timestamp` needs.
+pub(crate) const STORE_TIMESTAMP_HEAD: usize = 76;
+
+/// Java's `String.hashCode`, continued from `seed`.
+pub(crate) fn java_hash(seed: i32, text: &str) -> i32 {
+    if text.is_ascii() {
+        return text
+            .bytes()
+            .fold(seed, |h, b| h.wrapping_mul(31).wrapping_add(i32::from(b)));
+    }
+    text.encode_utf16().fold(seed, |h, unit| {
+        h.wrapping_mul(31).wrapping_add(i32::from(unit))
+    })
+}
+
+/// Hash of an index key. `topic_prefix` is the hash of `topic#`.
+pub(crate) fn index_hash(topic_prefix: i32, key: &str) -> i32 {
+    java_hash(topic_prefix, key).checked_abs().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::encoder::{EncodedRecord, RecordFields};
+
+    fn fields<'a>(
+        topic: &'a str,
+        body: &'a [u8],
+        properties: &'a [u8],
+        host: &str,
+    ) -> RecordFields<'a> {
+        RecordFields {
+            topic,
+            queue_id: 3,
+            flag: 7,
+            // The store must correct the two bits for IPv6 hosts.
+            sys_flag: 1 | BORN_HOST_V6 | STORE_HOST_V6,
+            born_timestamp: 11,
+            born_host: host.parse().unwrap(),
+            store_host: host.parse().unwrap(),
+            reconsume_times: 2,
+            prepared_transaction_offset: 5,
+            body,
+            properties,
+        }
+    }
+
+    fn encode(fields: &RecordFields<'_>) -> Vec<u8> {
+        let mut out = Vec::new();
+        let mut encoded = EncodedRecord::new(fields);
+        encoded.write(42, 4096, 1234, |piece| out.extend_from_slice(piece));
+        assert_eq!(out.len(), encoded.size);
+        out
+    }
+
+    #[test]
+    fn a_record_reads_back_as_written() {
+        let long = "t".repeat(200);
+        for topic in ["topic", long.as_str()] {
+            for host in ["10.0.0.1:10911", "[2001:db8::1]:10911"] {
+                let bytes = encode(&fields(
+                    topic,
+                    b"hello",
+                    b"TAGS\x01TagA\x02KEYS\x01a b\x02",
+                    host,
+                ));
+                let record = StoredRecord::parse(&bytes, true).unwrap();
+                assert_eq!(
+                    (record.topic, record.queue_id, record.queue_offset),
+                    (topic, 3, 42)
+                );
+                assert_eq!(
+                    (record.phy_offset, record.store_timestamp, record.size),
+                    (4096, 1234, bytes.len())
+                );
+                assert_eq!(record.property("KEYS").as_deref(), Some("a b"));
+                assert_eq!(record.tags_code(&[]), 2_598_919);
+                assert_eq!(store_timestamp(&bytes[..STORE_TIMESTAMP_HEAD]), Some(1234));
+            }
+        }
+    }
+
+    #[test]
+    fn every_cut_or_flipped_body_byte_is_refused() {
+        let bytes = encode(&fields("topic", b"some body", b"", "10.0.0.1:1"));
+        for cut in 0..bytes.len() {
+            assert!(StoredRecord::parse(&bytes[..cut], true).is_none());
+        }
+        for at in 0..bytes.len() {
+            for bit in [1, 0x80] {
+                let mut other = bytes.clone();
+                other[at] ^= bit;
+                let read = StoredRecord::parse(&other, true);
+                let read = read.filter(|r| (r.size, r.phy_offset) == (bytes.len(), 4096));
+                assert_eq!(is_valid(&other, 4096), read.is_some(), "byte {at}");
+            }
+        }
+        assert!(is_valid(&bytes, 4096) && !is_valid(&bytes, 4097));
+        let mut flipped = bytes;
+        flipped[90] ^= 1;
+        assert!(StoredRecord::parse(&flipped, true).is_none());
+        assert!(StoredRecord::parse(&flipped, false).is_some());
+    }
+
+    #[test]
+    fn hashes_are_java_s() {
+        assert_eq!(java_hash(0, "TagA"), 2_598_919);
+        assert_eq!(java_hash(0, "Aa"), java_hash(0, "BB"));
+        assert_eq!(java_hash(0, "中文"), 646_394);
+        assert_eq!(
+            java_hash(java_hash(0, "topic#"), "key"),
+            java_hash(0, "topic#key")
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300), v2: bool, size in 0i32..400) {
+            let mut bytes = bytes;
+            if bytes.len() >= 8 {
+                bytes[..4].copy_from_slice(&size.to_be_bytes());
+                bytes[4..8].copy_from_slice(&if v2 { MAGIC_V2 } else { MAGIC_V1 }.to_be_bytes());
+            }
+            let _ = StoredRecord::parse(&bytes, true);
+            let _ = store_timestamp(&bytes);
+        }
+    }
+}

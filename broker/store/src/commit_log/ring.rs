@@ -1,0 +1,233 @@
+//! The ring: the newest part of the log in memory. It contains everything that is not written to
+//! disk yet, and the newest messages for consumers.
+//!
+//! The ring consists of chunks of fixed size. The thread that holds the append lock copies bytes
+//! behind the published length of a chunk and then raises this length. Readers use only bytes below
+//! it, so no byte is read and written at the same time. A chunk leaves the ring only after it is
+//! written to disk. Readers keep their chunks by `Arc`.
+
+use std::collections::VecDeque;
+
+pub(crate) use crate::sync::CHUNK;
+use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, SharedBytes};
+
+pub(crate) struct RingChunk {
+    base: u64,
+    /// First position in this chunk. It differs from `base` if the log started or was cut inside
+    /// the chunk.
+    start: u64,
+    /// Bytes below `published` never change. Only the thread that holds the append lock writes the
+    /// others. It raises `published` with Release after copying, and readers load it with Acquire.
+    bytes: SharedBytes,
+    /// Number of bytes from `base` that may be read.
+    published: AtomicUsize,
+}
+
+impl RingChunk {
+    fn new(base: u64, start: u64, bytes: Option<SharedBytes>) -> Self {
+        let bytes = bytes.unwrap_or_else(|| SharedBytes::zeroed(CHUNK));
+        Self {
+            base,
+            start,
+            bytes,
+            published: AtomicUsize::new((start - base) as usize),
+        }
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.base + CHUNK as u64
+    }
+
+    /// Returns the published bytes of `from..to`, which may be fewer.
+    pub(crate) fn slice(&self, from: u64, to: u64) -> &[u8] {
+        let published = self.published.load(Ordering::Acquire);
+        let to = to.min(self.base + published as u64);
+        if from < self.start || from >= to {
+            return &[];
+        }
+        let (at, len) = ((from - self.base) as usize, (to - from) as usize);
+        self.bytes.reads(at..at + len);
+        // SAFETY: at + len <= published <= CHUNK; published bytes do not change any more.
+        unsafe { std::slice::from_raw_parts(self.bytes.as_ptr().add(at), len) }
+    }
+
+    /// Copies as many bytes as fit, and returns their number. Call it only under the append lock.
+    fn push(&self, bytes: &[u8]) -> usize {
+        let at = self.published.load(Ordering::Relaxed);
+        let len = bytes.len().min(CHUNK - at);
+        self.bytes.writes(at..at + len);
+        // SAFETY: the range is within the chunk and above `published`. We hold the append lock, so
+        // nobody else accesses it.
+        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.bytes.as_ptr().add(at), len) };
+        self.published.store(at + len, Ordering::Release);
+        len
+    }
+}
+
+pub(crate) struct LogRing {
+    chunks: RwLock<VecDeque<Arc<RingChunk>>>,
+    max_chunks: usize,
+    oldest: AtomicU64,
+}
+
+/// The end of the ring, where the next bytes go. Protected by the append lock.
+pub(crate) struct RingTail {
+    chunk: Arc<RingChunk>,
+    pub(crate) position: u64,
+}
+
+impl LogRing {
+    pub(crate) fn new(bytes: usize, position: u64) -> (Self, RingTail) {
+        let max_chunks = bytes.div_ceil(CHUNK).max(2);
+        let ring = Self {
+            chunks: RwLock::new(VecDeque::with_capacity(max_chunks)),
+            max_chunks,
+            oldest: AtomicU64::new(position),
+        };
+        let tail = ring.reset(position);
+        (ring, tail)
+    }
+
+    /// Empties the ring. The log continues at `position`.
+    pub(crate) fn reset(&self, position: u64) -> RingTail {
+        let base = position - position % CHUNK as u64;
+        let chunk = Arc::new(RingChunk::new(base, position, None));
+        let mut chunks = self.chunks.write();
+        chunks.clear();
+        chunks.push_back(chunk.clone());
+        self.oldest.store(position, Ordering::Release);
+        RingTail { chunk, position }
+    }
+
+    /// Removes everything from `position` on. The log continues there. Chunks that readers hold do
+    /// not change.
+    pub(crate) fn truncate(&self, position: u64) -> RingTail {
+        let mut chunks = self.chunks.write();
+        while chunks.back().is_some_and(|chunk| chunk.base >= position) {
+            chunks.pop_back();
+        }
+        match chunks.pop_back().filter(|chunk| chunk.start < position) {
+            Some(last) => {
+                let chunk = if position < last.end() {
+                    let shorter = RingChunk::new(last.base, last.start, None);
+                    shorter.push(last.slice(last.start, position));
+                    Arc::new(shorter)
+                } else {
+                    last
+                };
+                chunks.push_back(chunk.clone());
+                RingTail { chunk, position }
+            }
+            None => {
+                drop(chunks);
+                self.reset(position)
+            }
+        }
+    }
+
+    /// Most bytes that can be waiting to be written. One chunk less than the ring has, because the
+    /// first and the last chunk may be partly used.
+    pub(crate) fn capacity(&self) -> u64 {
+        ((self.max_chunks - 1) * CHUNK) as u64
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.chunks.read().len() * CHUNK
+    }
+
+    /// First position in the ring.
+    pub(crate) fn oldest(&self) -> u64 {
+        self.oldest.load(Ordering::Acquire)
+    }
+
+    /// Appends bytes. Call it only under the append lock, and only within `capacity` above the
+    /// written position.
+    pub(crate) fn push(&self, tail: &mut RingTail, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            if tail.position == tail.chunk.end() {
+                tail.chunk = self.grow(tail.position);
+            }
+            let n = tail.chunk.push(bytes);
+            tail.position += n as u64;
+            bytes = &bytes[n..];
+        }
+    }
+
+    fn grow(&self, base: u64) -> Arc<RingChunk> {
+        let mut chunks = self.chunks.write();
+        let recycled = if chunks.len() >= self.max_chunks {
+            chunks
+                .pop_front()
+                .and_then(|chunk| Arc::try_unwrap(chunk).ok())
+                .map(|chunk| chunk.bytes)
+        } else {
+            None
+        };
+        let chunk = Arc::new(RingChunk::new(base, base, recycled));
+        chunks.push_back(chunk.clone());
+        if let Some(first) = chunks.front() {
+            self.oldest.store(first.start, Ordering::Release);
+        }
+        chunk
+    }
+
+    pub(crate) fn chunk_at(&self, position: u64) -> Option<Arc<RingChunk>> {
+        let chunks = self.chunks.read();
+        let first = chunks.front()?;
+        if position < first.start {
+            return None;
+        }
+        chunks
+            .get(((position - first.base) / CHUNK as u64) as usize)
+            .cloned()
+    }
+
+    pub(crate) fn cursor(&self) -> RingCursor<'_> {
+        RingCursor {
+            ring: self,
+            chunk: None,
+        }
+    }
+}
+
+/// Reads from the ring and keeps the last chunk for the next read.
+pub(crate) struct RingCursor<'a> {
+    ring: &'a LogRing,
+    chunk: Option<Arc<RingChunk>>,
+}
+
+impl RingCursor<'_> {
+    /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in
+    /// memory; some pieces may have been passed already.
+    pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
+        while from < to {
+            if !self
+                .chunk
+                .as_ref()
+                .is_some_and(|c| c.base <= from && from < c.end())
+            {
+                self.chunk = self.ring.chunk_at(from);
+            }
+            let Some(chunk) = &self.chunk else {
+                return false;
+            };
+            let piece = chunk.slice(from, to);
+            if piece.is_empty() {
+                return false;
+            }
+            take(piece);
+            from += piece.len() as u64;
+        }
+        true
+    }
+
+    /// The chunks that contain `from..to`, for one vectored write.
+    pub(crate) fn chunks(&self, from: u64, to: u64) -> Vec<Arc<RingChunk>> {
+        let chunks = self.ring.chunks.read();
+        chunks
+            .iter()
+            .filter(|c| c.base < to && from < c.end())
+            .cloned()
+            .collect()
+    }
+}

@@ -1,0 +1,180 @@
+//! Sequential reads of the log, for recovery and for rebuilding a queue.
+
+use crate::commit_log::frame::{FRAME_HEADER, RaftFrame, begins_frame, frame_at};
+use crate::commit_log::record;
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::commit_log::segment::LogSegments;
+use crate::error::StoreError;
+
+/// Read size of the scan. Longer records enlarge the buffer.
+const SCAN_BUFFER: usize = 4 << 20;
+
+/// Calls `visit` for each valid record that starts in `from..to`, and returns the end of the last
+/// one. Damaged parts are skipped if the log is known to continue after them.
+///
+/// In a Raft log, only records in complete frames count, and the frames must have consecutive
+/// indices. `from` may be inside a frame that is known to be complete.
+pub(crate) fn scan(
+    log: &LogSegments,
+    from: u64,
+    to: u64,
+    mut visit: impl FnMut(u64, &StoredRecord<'_>, &[u8]) -> Result<(), StoreError>,
+) -> Result<u64, StoreError> {
+    let mut position = from;
+    let mut window = ScanWindow {
+        log,
+        bytes: Vec::new(),
+        base: from,
+        filled: 0,
+    };
+    // The range of the frame that contains `position`.
+    let mut within = 0..0;
+    let mut before: Option<RaftFrame> = None;
+    while let Some(segment) = log.at(position).filter(|_| position < to) {
+        if segment.is_missing {
+            position = segment.end();
+            continue;
+        }
+        let rest = (segment.end() - position) as usize;
+        let Some(head) = window.get(position, 8)? else {
+            break;
+        };
+        if begins_frame(head) {
+            let Some(frame) = window.frame(position, rest)? else {
+                break;
+            };
+            if before.is_some_and(|b| frame.index != b.index + 1 || frame.term < b.term) {
+                break;
+            }
+            before = Some(frame);
+            within = position..frame.end();
+            position = if frame.kind == RaftFrame::RECORDS {
+                position + FRAME_HEADER as u64
+            } else {
+                frame.end()
+            };
+            continue;
+        }
+        match record::peek(head) {
+            PeekedRecord::Blank { size } if size == rest => position += rest as u64,
+            PeekedRecord::Record { size } if size <= rest => {
+                let bytes = window.get(position, size)?;
+                let record = bytes.and_then(|bytes| StoredRecord::parse(bytes, true));
+                match (bytes, record.filter(|r| r.phy_offset == position)) {
+                    (Some(bytes), Some(record)) => {
+                        visit(position, &record, bytes)?;
+                        position += size as u64;
+                    }
+                    _ => match next_after_corruption(log, position)? {
+                        Some(next) => position = next,
+                        None => break,
+                    },
+                }
+            }
+            _ => match next_after_corruption(log, position)? {
+                Some(next) => position = next,
+                None => break,
+            },
+        }
+    }
+    // In a Raft log, the result is never between the records of one frame.
+    let torn = within.start < position && position < within.end && position < to;
+    Ok(if torn { within.start } else { position })
+}
+
+/// There is no valid record at `position`. Finds the next one if the log is known to continue.
+fn next_after_corruption(log: &LogSegments, position: u64) -> Result<Option<u64>, StoreError> {
+    let reaches = log.known_min_end();
+    let mut from = position + 1;
+    if from >= reaches {
+        return Ok(None);
+    }
+    let mut buffer = vec![0; SCAN_BUFFER];
+    while let Some(segment) = log.at(from).filter(|_| from < reaches) {
+        let n = log
+            .read(from, &mut buffer)
+            .map_err(|e| StoreError::io("read", &segment.path, e))?;
+        let heads = buffer[..n].windows(END_FILE_MIN_BLANK as usize);
+        for (i, head) in heads.enumerate() {
+            let at = from + i as u64;
+            if record::peek(head) != PeekedRecord::Nothing && is_valid_scan_start(log, at)? {
+                tracing::error!(path = %segment.path.display(), from = position, to = at, "a part of the commit log is damaged, skipping its messages");
+                return Ok(Some(at));
+            }
+        }
+        // A record may start at the end of this part, so the next part overlaps it.
+        from = match from + n as u64 {
+            end if end >= segment.end() => segment.end(),
+            end => end - (END_FILE_MIN_BLANK - 1),
+        };
+    }
+    Ok(None)
+}
+
+/// The part of the log that a scan has in memory.
+struct ScanWindow<'a> {
+    log: &'a LogSegments,
+    bytes: Vec<u8>,
+    base: u64,
+    filled: usize,
+}
+
+impl ScanWindow<'_> {
+    /// Returns the frame at `position` if it is complete and its body has the right CRC.
+    fn frame(&mut self, position: u64, rest: usize) -> Result<Option<RaftFrame>, StoreError> {
+        let header = self.get(position, FRAME_HEADER)?.and_then(RaftFrame::parse);
+        let Some(frame) = header.filter(|f| f.position == position && f.len as usize <= rest)
+        else {
+            return Ok(None);
+        };
+        let bytes = self.get(position, frame.len as usize)?;
+        Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
+    }
+
+    /// Returns `len` bytes at `position`, or `None` if the segment ends before.
+    fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
+        let held = self.base <= position && position + len as u64 <= self.base + self.filled as u64;
+        if !held {
+            self.bytes.resize(len.max(SCAN_BUFFER), 0);
+            self.base = position;
+            self.filled = self
+                .log
+                .read(position, &mut self.bytes)
+                .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
+        }
+        let at = (position - self.base) as usize;
+        Ok(self.bytes[..self.filled].get(at..at + len))
+    }
+}
+
+/// Whether a scan can start at `position`. A complete record or frame must start there, or directly
+/// after the padding that starts there.
+pub(crate) fn is_valid_scan_start(log: &LogSegments, position: u64) -> Result<bool, StoreError> {
+    let io = |e| StoreError::io("read", log.dir(), e);
+    let Some(segment) = log.at(position) else {
+        return Ok(false);
+    };
+    let rest = segment.end() - position;
+    let mut buffer = vec![0; 8];
+    let n = log.read(position, &mut buffer).map_err(io)?;
+    if begins_frame(&buffer[..n]) {
+        let Some(frame) = frame_at(log, position)?.filter(|f| u64::from(f.len) <= rest) else {
+            return Ok(false);
+        };
+        buffer.resize(frame.len as usize, 0);
+        let n = log.read(position, &mut buffer).map_err(io)?;
+        return Ok(frame.verify(&buffer[..n]));
+    }
+    match record::peek(&buffer[..n]) {
+        PeekedRecord::Blank { size } if size as u64 == rest => {
+            is_valid_scan_start(log, segment.end())
+        }
+        PeekedRecord::Record { size } if size as u64 <= rest => {
+            buffer.resize(size, 0);
+            let n = log.read(position, &mut buffer).map_err(io)?;
+            Ok(n == size
+                && StoredRecord::parse(&buffer, true).is_some_and(|r| r.phy_offset == position))
+        }
+        _ => Ok(false),
+    }
+}

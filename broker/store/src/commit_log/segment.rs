@@ -1,0 +1,625 @@
+//! The files of the CommitLog. They all have the same length, and each is named by the 20-digit
+//! position of its first byte.
+//!
+//! If a file in the middle is missing, a placeholder replaces it: a [`LogSegment`] without a name
+//! on disk that contains one blank record. All readers of the log skip it. The missing file can be
+//! put back while the broker is stopped.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::commit_log::record::blank;
+use crate::error::StoreError;
+use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
+
+/// The page cache stores a file in pages of this size, or in larger ones of up to `LARGEST_PIECE`,
+/// aligned to their size. A page can only be removed as a whole.
+const PAGE: u64 = 4096;
+const LARGEST_PIECE: u64 = 2 << 20;
+
+/// If more files in a row seem to be missing, a file with a wrong name is more likely.
+const MAX_MISSING: u64 = 1024;
+
+pub(crate) struct LogSegment {
+    pub(crate) base: u64,
+    pub(crate) size: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) file: File,
+    /// The file's name in the directory is synced to disk.
+    pub(crate) entry_synced: AtomicBool,
+    /// The file is missing, and this is a placeholder.
+    pub(crate) is_missing: bool,
+}
+
+impl LogSegment {
+    /// Deletes the file, if there is one.
+    fn remove(&self) -> Result<(), StoreError> {
+        match fs::remove_file(&self.path) {
+            Err(e) if self.is_missing && e.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.map_err(|e| StoreError::io("remove", &self.path, e)),
+        }
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.base + self.size
+    }
+}
+
+pub(crate) fn file_name(base: u64) -> String {
+    format!("{base:020}")
+}
+
+/// Start positions of the files that are named by their position, sorted. Other files and
+/// directories are ignored.
+pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
+    let mut bases = Vec::new();
+    let entries = match fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(bases),
+        Err(e) => return Err(e),
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name();
+        if let Some(base) = name
+            .to_str()
+            .filter(|n| n.len() == 20 && n.bytes().all(|b| b.is_ascii_digit()))
+            .and_then(|n| n.parse().ok())
+            && !entry.file_type()?.is_dir()
+        {
+            bases.push(base);
+        }
+    }
+    bases.sort_unstable();
+    Ok(bases)
+}
+
+/// Finds the file size that a log was created with, from each file's start position and length. It
+/// is the most frequent length, and start positions are multiples of it.
+pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
+    let lengths = files.iter().map(|(_, length)| *length);
+    lengths.filter(|length| *length > 0).max_by_key(|size| {
+        let aligned = files.iter().filter(|(base, _)| base % size == 0).count();
+        let equal = files.iter().filter(|(_, length)| length == size).count();
+        // If the lengths are equally frequent, prefer a round number.
+        (equal, size.is_multiple_of(1024), aligned, *size)
+    })
+}
+
+pub(crate) struct LogSegments {
+    dir: PathBuf,
+    size: u64,
+    disk: Arc<dyn Disk>,
+    list: RwLock<Vec<Arc<LogSegment>>>,
+    creating: Mutex<()>,
+    min: AtomicU64,
+    /// The log is known to reach this position. Invalid data below it is damage, not the end of the
+    /// log.
+    reaches: AtomicU64,
+    /// Whether the system reads ahead in these files.
+    read_ahead: AtomicBool,
+}
+
+impl LogSegments {
+    /// Opens existing files. They determine the file size, even if the configuration differs. A
+    /// last file that is too short gets its full length.
+    pub(crate) fn open(
+        dir: PathBuf,
+        configured_size: u64,
+        disk: Arc<dyn Disk>,
+    ) -> Result<Self, StoreError> {
+        fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
+        let mut files = Vec::new();
+        for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
+            let path = dir.join(file_name(base));
+            let length = fs::metadata(&path)
+                .map_err(|e| StoreError::io("look at", path, e))?
+                .len();
+            files.push((base, length));
+        }
+        // An empty last file was created just before a crash. It contains nothing.
+        while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
+            let path = dir.join(file_name(base));
+            fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+        }
+        let size = match files[..] {
+            // A single file with an unusual length was truncated or never got its full length, so
+            // use the configured size.
+            [(_, length)] if length < configured_size && !length.is_multiple_of(1024) => {
+                configured_size
+            }
+            _ => common_size(&files).unwrap_or(configured_size),
+        };
+        if size != configured_size {
+            tracing::warn!(
+                size,
+                configured_size,
+                "the commit log keeps the file size it was created with"
+            );
+        }
+        files.retain(|(base, _)| {
+            let belongs = base % size == 0;
+            if !belongs {
+                let path = dir.join(file_name(*base));
+                tracing::warn!(path = %path.display(), size, "ignoring a file that does not belong to the commit log: its name is not a multiple of the file size");
+            }
+            belongs
+        });
+        let mut list: Vec<Arc<LogSegment>> = Vec::with_capacity(files.len());
+        for (i, &(base, length)) in files.iter().enumerate() {
+            if length == 0 && i + 1 < files.len() {
+                // Treat an empty file in the middle as missing.
+                continue;
+            }
+            if let Some(last) = list.last()
+                && (base - last.end()) / size > MAX_MISSING
+            {
+                return Err(StoreError::Damaged(format!(
+                    "more than {MAX_MISSING} files are missing between the commit log files {} and {}: move away the one that does not belong to this store",
+                    last.path.display(),
+                    file_name(base)
+                )));
+            }
+            while let Some(expected) = list.last().map(|last| last.end()).filter(|e| *e < base) {
+                list.push(Arc::new(placeholder_segment(&dir, expected, size)?));
+            }
+            let path = dir.join(file_name(base));
+            let file = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(&path)
+                .map_err(|e| StoreError::io("open", &path, e))?;
+            if length > size {
+                tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
+            }
+            // A truncated file in the middle is handled by `complete`.
+            if length < size && i + 1 == files.len() {
+                file.set_len(size)
+                    .map_err(|e| StoreError::io("extend", &path, e))?;
+            }
+            list.push(Arc::new(LogSegment {
+                base,
+                size,
+                path,
+                file,
+                entry_synced: AtomicBool::new(true),
+                is_missing: false,
+            }));
+        }
+        let min = list.first().map_or(0, |first| first.base);
+        Ok(Self {
+            dir,
+            size,
+            disk,
+            list: RwLock::new(list),
+            creating: Mutex::new(()),
+            min: AtomicU64::new(min),
+            reaches: AtomicU64::new(0),
+            read_ahead: AtomicBool::new(true),
+        })
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// First position of the log.
+    pub(crate) fn min(&self) -> u64 {
+        self.min.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<LogSegment>> {
+        self.list.read().clone()
+    }
+
+    pub(crate) fn known_min_end(&self) -> u64 {
+        self.reaches.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_known_min_end(&self, position: u64) {
+        self.reaches.store(position, Ordering::Release);
+    }
+
+    /// Reports missing or truncated files before recovery. A member of a dledger group must not
+    /// start then, because it would count entries that it does not have. Any other broker skips
+    /// these messages.
+    pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
+        for segment in self.all() {
+            let io = |e| StoreError::io("extend", &segment.path, e);
+            let length = segment.file.metadata().map_err(io)?.len();
+            let lost = match segment.is_missing {
+                true => "is missing",
+                false if length < segment.size => "lost its end",
+                false => continue,
+            };
+            let path = segment.path.display();
+            if is_member {
+                return Err(StoreError::Damaged(format!(
+                    "the log file {path} of this member of a dledger group {lost}: put it back, or empty this member's store \
+                     directory, so that it copies everything from its leader"
+                )));
+            }
+            tracing::error!(
+                "the commit log file {path} {lost}: the messages in it are skipped; to restore them, put the file back from a \
+                 copy while the broker is stopped"
+            );
+            segment.file.set_len(segment.size).map_err(io)?;
+        }
+        Ok(())
+    }
+
+    /// The missing files between others, in order.
+    pub(crate) fn missing(&self) -> Vec<Arc<LogSegment>> {
+        let list = self.list.read();
+        list.iter().filter(|s| s.is_missing).cloned().collect()
+    }
+
+    /// Whether the file that contained this position is missing.
+    pub(crate) fn is_lost(&self, position: u64) -> bool {
+        self.at(position).is_some_and(|segment| segment.is_missing)
+    }
+
+    pub(crate) fn last_end(&self) -> u64 {
+        self.list.read().last().map_or(0, |s| s.end())
+    }
+
+    pub(crate) fn at(&self, position: u64) -> Option<Arc<LogSegment>> {
+        let list = self.list.read();
+        let first = list.first()?;
+        list.get(usize::try_from(position.checked_sub(first.base)? / self.size).ok()?)
+            .cloned()
+    }
+
+    /// Returns the segment that contains `position`. If it does not exist yet, it is created as a
+    /// sparse file of full length.
+    pub(crate) fn ensure(&self, position: u64) -> Result<Arc<LogSegment>, StoreError> {
+        if let Some(segment) = self.at(position) {
+            return Ok(segment);
+        }
+        let _creating = self.creating.lock();
+        if let Some(segment) = self.at(position) {
+            return Ok(segment);
+        }
+        let wanted = position - position % self.size;
+        // Create all files up to the wanted one, so that there is no gap. An empty log may start
+        // anywhere.
+        let mut base = self.list.read().last().map_or(wanted, |last| last.end());
+        loop {
+            let segment = Arc::new(self.create(base)?);
+            let mut list = self.list.write();
+            if list.is_empty() {
+                self.min.store(base, Ordering::Release);
+            }
+            list.push(segment.clone());
+            if base >= wanted {
+                return Ok(segment);
+            }
+            base += self.size;
+        }
+    }
+
+    fn create(&self, base: u64) -> Result<LogSegment, StoreError> {
+        let path = self.dir.join(file_name(base));
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)
+            .and_then(|file| file.set_len(self.size).map(|()| file))
+            .map_err(|e| StoreError::io("create", &path, e))?;
+        if !self.read_ahead.load(Ordering::Relaxed) {
+            crate::fs::platform::set_read_ahead(&file, false);
+        }
+        Ok(LogSegment {
+            base,
+            size: self.size,
+            path,
+            file,
+            entry_synced: AtomicBool::new(false),
+            is_missing: false,
+        })
+    }
+
+    /// Sets whether the system reads ahead in these files and in new ones.
+    pub(crate) fn set_read_ahead(&self, enabled: bool) {
+        if self.read_ahead.swap(enabled, Ordering::Relaxed) == enabled {
+            return;
+        }
+        for segment in self.all() {
+            crate::fs::platform::set_read_ahead(&segment.file, enabled);
+        }
+    }
+
+    /// Syncs the directory, so that this file's name is on disk.
+    fn sync_entry(&self, segment: &LogSegment) -> io::Result<()> {
+        if segment.entry_synced.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        File::open(&self.dir)?.sync_all()?;
+        segment.entry_synced.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Writes the bytes `from..to` of the segment again with the same content, so that a later sync
+    /// really writes them to disk. [`crate::recovery::flush_mark`] explains why this is needed.
+    ///
+    /// The pages are removed from the page cache first. If writing a page has failed, ext4
+    /// remembers the page's place on disk but has not marked the blocks as written. If the page is
+    /// only written again, a sync succeeds, but the page reads as zeros after the next restart of
+    /// the machine (seen with Linux 6.18). A new page does not have this problem.
+    ///
+    /// Modified pages are synced before, so that no data is lost. Between removing and writing,
+    /// readers may see the content on disk.
+    pub(crate) fn rewrite(&self, segment: &LogSegment, from: u64, to: u64) -> io::Result<()> {
+        self.disk.sync_data(&segment.file)?;
+        let end = to - segment.base;
+        let mut at = (from - segment.base) / PAGE * PAGE;
+        let mut buffer = vec![0; LARGEST_PIECE as usize];
+        while at < end {
+            let whole = at / LARGEST_PIECE * LARGEST_PIECE;
+            let piece = &mut buffer[..(end.min(whole + LARGEST_PIECE) - at) as usize];
+            if read_full_at(&segment.file, piece, at)? < piece.len() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.disk
+                .drop_page_cache(&segment.file, whole, LARGEST_PIECE);
+            write_all_at(&*self.disk, &segment.file, piece, at)?;
+            at += piece.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Calls [`LogSegments::rewrite`] and syncs, for all segments of the range.
+    pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
+        while let Some(segment) = self.at(from).filter(|_| from < to) {
+            let end = to.min(segment.end());
+            self.rewrite(&segment, from, end)
+                .and_then(|()| self.sync(&segment))
+                .map_err(|e| StoreError::io("write again", &segment.path, e))?;
+            from = end;
+        }
+        Ok(())
+    }
+
+    /// Syncs the segment's data and its name.
+    pub(crate) fn sync(&self, segment: &LogSegment) -> io::Result<()> {
+        self.disk.sync_data(&segment.file)?;
+        self.sync_entry(segment)
+    }
+
+    /// Deletes the oldest segment, but never the last one. Returns false if nothing can be deleted.
+    pub(crate) fn remove_first(&self) -> Result<bool, StoreError> {
+        let first = {
+            let mut list = self.list.write();
+            if list.len() < 2 {
+                return Ok(false);
+            }
+            let first = list.remove(0);
+            self.min.store(list[0].base, Ordering::Release);
+            first
+        };
+        first.remove()?;
+        Ok(true)
+    }
+
+    /// Deletes all segments. The log continues at `position` with other content.
+    pub(crate) fn clear(&self, position: u64) -> Result<(), StoreError> {
+        let _creating = self.creating.lock();
+        let old = std::mem::take(&mut *self.list.write());
+        for segment in old.iter().rev() {
+            segment.remove()?;
+        }
+        self.min.store(position, Ordering::Release);
+        Ok(())
+    }
+
+    /// Cuts the log at `position`: fills the rest of the file with zeros and deletes later files.
+    /// Otherwise old records could become valid again when a scan after a crash reads past the new
+    /// end.
+    pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
+        // Prevents another thread from creating a new segment behind one that is deleted here.
+        let _creating = self.creating.lock();
+        loop {
+            let last = {
+                let mut list = self.list.write();
+                match list.last() {
+                    Some(last)
+                        if last.base >= position
+                            && (list.len() > 1 || last.base > position || last.is_missing) =>
+                    {
+                        list.pop()
+                    }
+                    _ => None,
+                }
+            };
+            let Some(last) = last else { break };
+            last.remove()?;
+        }
+        if let Some(segment) = self.at(position) {
+            if segment.is_missing {
+                return Err(StoreError::Invalid(format!(
+                    "cannot cut the log at {position}: {} is missing",
+                    segment.path.display()
+                )));
+            }
+            zero_from(
+                &*self.disk,
+                &segment.file,
+                position - segment.base,
+                segment.size,
+            )
+            .map_err(|e| StoreError::io("zero the end of", &segment.path, e))?;
+        }
+        Ok(())
+    }
+
+    /// Reads from one segment into `buffer`. Returns the number of bytes read.
+    pub(crate) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let Some(segment) = self.at(position) else {
+            return Ok(0);
+        };
+        let len = buffer.len().min((segment.end() - position) as usize);
+        read_full_at(&segment.file, &mut buffer[..len], position - segment.base)
+    }
+}
+
+/// Creates a placeholder for a missing file: one blank record that fills it.
+fn placeholder_segment(dir: &Path, base: u64, size: u64) -> Result<LogSegment, StoreError> {
+    let path = dir.join(file_name(base));
+    // Remove the name at once, so that nobody takes this file for the missing one.
+    let unnamed = dir.join("missing");
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(&unnamed)
+        .and_then(|file| {
+            fs::remove_file(&unnamed)?;
+            file.set_len(size)?;
+            std::os::unix::fs::FileExt::write_all_at(&file, &blank(size), 0)?;
+            Ok(file)
+        })
+        .map_err(|e| StoreError::io("stand in for", &path, e))?;
+    Ok(LogSegment {
+        base,
+        size,
+        path,
+        file,
+        entry_synced: AtomicBool::new(true),
+        is_missing: true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::disk::RealDisk;
+
+    fn open(dir: &Path) -> Result<LogSegments, StoreError> {
+        LogSegments::open(dir.join("commitlog"), 4096, Arc::new(RealDisk))
+    }
+
+    #[test]
+    fn files_are_dense_have_their_full_length_and_decide_their_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let segments = open(dir.path()).unwrap();
+        for position in [0, 4096, 8192] {
+            segments.ensure(position).unwrap();
+        }
+        assert!(segments.remove_first().unwrap());
+        let again =
+            LogSegments::open(dir.path().join("commitlog"), 1 << 20, Arc::new(RealDisk)).unwrap();
+        assert_eq!(
+            (again.size(), again.min(), again.last_end()),
+            (4096, 4096, 12288)
+        );
+        assert!(again.at(0).is_none());
+        assert_eq!(again.at(8191).unwrap().base, 4096);
+    }
+
+    #[test]
+    fn unfinished_files_are_completed_or_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("commitlog");
+        let segments = open(dir.path()).unwrap();
+        segments.ensure(0).unwrap();
+        segments.ensure(4096).unwrap();
+        fs::write(log.join(file_name(8192)), b"").unwrap();
+        fs::write(log.join(file_name(4096)), [1; 100]).unwrap();
+        let segments = open(dir.path()).unwrap();
+        assert_eq!(segments.last_end(), 8192);
+        assert_eq!(fs::metadata(log.join(file_name(4096))).unwrap().len(), 4096);
+        fs::write(log.join(file_name(0)), [1; 100]).unwrap();
+        assert_eq!(open(dir.path()).unwrap().size(), 4096);
+        fs::write(log.join(file_name(0)), [1; 100]).unwrap();
+        // There is only one file, so only the configuration gives the right length.
+        fs::remove_file(log.join(file_name(4096))).unwrap();
+        let segments = open(dir.path()).unwrap();
+        assert_eq!((segments.size(), segments.last_end()), (4096, 4096));
+    }
+
+    #[test]
+    fn the_size_of_the_files_is_that_of_most() {
+        for (files, size) in [
+            (&[(0, 4096), (4096, 4096)][..], 4096),
+            // Files in the middle are missing.
+            (&[(0, 4096), (12288, 4096)], 4096),
+            (&[(8192, 4096), (12288, 4096), (32768, 4096)], 4096),
+            // One file is too short, too long or empty, or belongs to another store.
+            (&[(0, 100), (4096, 4096)], 4096),
+            (&[(0, 4096), (4096, 100)], 4096),
+            (&[(0, 12288), (4096, 4096)], 4096),
+            (&[(0, 0), (4096, 4096)], 4096),
+            (&[(0, 2048), (4096, 4096)], 4096),
+            (&[(0, 4096), (123, 41), (4096, 4096)], 4096),
+            (&[(0, 4096), (1, 1)], 4096),
+            // The file size is not a round number.
+            (&[(0, 6000), (6000, 6000), (12000, 100)], 6000),
+        ] {
+            assert_eq!(common_size(files), Some(size), "{files:?}");
+        }
+        assert_eq!(common_size(&[]), None);
+    }
+
+    #[test]
+    fn missing_files_are_passed_over_and_foreign_ones_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("commitlog");
+        let segments = open(dir.path()).unwrap();
+        segments.ensure(0).unwrap();
+        segments.ensure(5 * 4096).unwrap();
+        for gone in [1, 2, 4] {
+            fs::remove_file(log.join(file_name(gone * 4096))).unwrap();
+        }
+        for foreign in [
+            "00000000000000000001",
+            "+0000000000000004096",
+            ".DS_Store",
+            "00000000000000004096~",
+        ] {
+            fs::write(log.join(foreign), "x").unwrap();
+        }
+        fs::create_dir(log.join("lost+found")).unwrap();
+        fs::create_dir(log.join(file_name(4096))).unwrap();
+        let segments = open(dir.path()).unwrap();
+        let missing: Vec<u64> = segments.missing().iter().map(|s| s.base).collect();
+        assert_eq!(missing, [4096, 8192, 16384]);
+        assert_eq!((segments.min(), segments.last_end()), (0, 6 * 4096));
+        let mut bytes = [1; 16];
+        assert_eq!(segments.read(4096, &mut bytes).unwrap(), 16);
+        assert_eq!(bytes[..8], blank(4096));
+        // Retention and truncation must work although the file does not exist.
+        fs::remove_dir(log.join(file_name(4096))).unwrap();
+        for _ in 0..3 {
+            assert!(segments.remove_first().unwrap());
+        }
+        segments.truncate(4 * 4096).unwrap();
+        assert_eq!((segments.min(), segments.last_end()), (12288, 16384));
+    }
+
+    #[test]
+    fn a_cut_leaves_only_zeros_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let segments = open(dir.path()).unwrap();
+        for position in [0, 4096, 8192] {
+            let segment = segments.ensure(position).unwrap();
+            write_all_at(&RealDisk, &segment.file, &[9; 4096], 0).unwrap();
+        }
+        segments.truncate(5000).unwrap();
+        assert_eq!(segments.last_end(), 8192);
+        let mut bytes = vec![0; 4096];
+        segments.read(4096, &mut bytes).unwrap();
+        assert!(bytes[..904].iter().all(|b| *b == 9) && bytes[904..].iter().all(|b| *b == 0));
+    }
+}

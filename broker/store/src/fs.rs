@@ -1,0 +1,5 @@
+//! File system access: replaceable disk operations, system calls, and atomic small files.
+
+pub(crate) mod disk;
+pub(crate) mod platform;
+pub(crate) mod slot_file;

@@ -1,0 +1,123 @@
+//! File operations that tests can replace to simulate failing disks.
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::path::Path;
+
+/// Writes and syncs of log, queue and index files, and the removal of their pages from the page
+/// cache. Everything else uses `std::fs`.
+pub trait Disk: Send + Sync + 'static {
+    /// May write fewer bytes than given, like `pwritev`.
+    fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
+    fn sync_data(&self, file: &File) -> io::Result<()>;
+    /// Removes a part of a file from the page cache, except data that is not written to disk yet.
+    fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
+        crate::fs::platform::drop_page_cache(file, at, len);
+    }
+    /// Syncs the whole file system that contains this directory. Returns `None` on systems that
+    /// cannot do this; then each file must be synced.
+    fn sync_file_system(&self, directory: &File) -> Option<io::Result<()>> {
+        crate::fs::platform::sync_file_system(directory)
+    }
+    /// Usage of the file system that contains `path`; zeros if it cannot be determined.
+    fn usage(&self, path: &Path) -> DiskUsage {
+        rustix::fs::statvfs(path).map_or(DiskUsage::default(), |stat| DiskUsage {
+            total: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
+            free: stat.f_bavail * stat.f_frsize,
+        })
+    }
+}
+
+/// Size and free space of a file system in bytes. As in `df`, space that is reserved for root
+/// counts as neither.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskUsage {
+    pub total: u64,
+    pub free: u64,
+}
+
+impl DiskUsage {
+    /// The used fraction, from 0 to 1.
+    pub(crate) fn ratio(self) -> f64 {
+        if self.total == 0 {
+            0.0
+        } else {
+            1.0 - self.free as f64 / self.total as f64
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RealDisk;
+
+impl Disk for RealDisk {
+    fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        if let [one] = buffers {
+            return std::os::unix::fs::FileExt::write_at(file, one, position);
+        }
+        Ok(rustix::io::pwritev(file, buffers, position)?)
+    }
+
+    fn sync_data(&self, file: &File) -> io::Result<()> {
+        file.sync_data()
+    }
+}
+
+/// Writes all bytes, and continues after short writes and signals.
+pub(crate) fn write_all_at(
+    disk: &dyn Disk,
+    file: &File,
+    mut bytes: &[u8],
+    mut position: u64,
+) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match disk.write_at(file, &[IoSlice::new(bytes)], position) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(n) => {
+                bytes = &bytes[n..];
+                position += n as u64;
+            }
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
+}
+
+/// Fills a file with zeros from `at` on, without changing its length.
+pub(crate) fn zero_from(disk: &dyn Disk, file: &File, mut at: u64, end: u64) -> io::Result<()> {
+    if at >= end || crate::fs::platform::punch_hole(file, at, end - at) {
+        return Ok(());
+    }
+    // The file system does not support holes. Overwrite only what is not zero already.
+    const STEP: u64 = 1 << 20;
+    let mut buffer = vec![0u8; STEP as usize];
+    let zeros = vec![0u8; STEP as usize];
+    while at < end {
+        let wanted = (end - at).min(STEP) as usize;
+        let n = read_full_at(file, &mut buffer[..wanted], at)?;
+        if n == 0 {
+            break;
+        }
+        if buffer[..n].iter().any(|b| *b != 0) {
+            write_all_at(disk, file, &zeros[..n], at)?;
+        }
+        at += n as u64;
+    }
+    Ok(())
+}
+
+/// Reads until the buffer is full or the file ends. Returns the number of bytes read.
+pub(crate) fn read_full_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+    let mut done = 0;
+    while done < buffer.len() {
+        match std::os::unix::fs::FileExt::read_at(file, &mut buffer[done..], position + done as u64)
+        {
+            Ok(0) => break,
+            Ok(n) => done += n,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(done)
+}

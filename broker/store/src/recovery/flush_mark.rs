@@ -1,0 +1,222 @@
+//! Saves up to which position the log was synced, for the next process on the same boot of the
+//! machine.
+//!
+//! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and
+//! a later fdatasync succeeds without writing it; a power cut then loses it. So after a process
+//! died, a successful sync says nothing about data behind the last sync that the dead process
+//! completed. That data is written again first ([`LogSegments::rewrite`]).
+//!
+//! For queues and index this effort is not needed: after a failure their pages are removed from the
+//! page cache, and missing content is rebuilt from the log.
+//!
+//! After a restart of the machine everything is read from disk, and this file has no meaning.
+//!
+//! | magic 8 | boot id 16 | position 8 | a sync failed 1 | CRC 4 |
+//!
+//! The file is never synced, because it is only valid together with the page cache that it
+//! describes.
+//!
+//! [`LogSegments::rewrite`]: crate::commit_log::segment::Segments::rewrite
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::error::StoreError;
+use crate::fs::disk::{Disk, read_full_at};
+use crate::recovery::checkpoint::boot_id;
+
+const MAGIC: &[u8; 8] = b"RCflsh01";
+const LEN: usize = 8 + 16 + 8 + 1 + 4;
+const FILE: &str = "flushed";
+
+/// What the last process saved, if the machine was not restarted since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FlushMarkState {
+    /// The log was synced up to this position.
+    pub(crate) flushed: u64,
+    /// A write or a sync failed. Data that was not synced can disappear when it leaves the page
+    /// cache.
+    pub(crate) failed: bool,
+}
+
+impl FlushMarkState {
+    fn encode(self, boot: [u8; 16]) -> [u8; LEN] {
+        let mut out = [0; LEN];
+        out[..8].copy_from_slice(MAGIC);
+        out[8..24].copy_from_slice(&boot);
+        out[24..32].copy_from_slice(&self.flushed.to_be_bytes());
+        out[32] = u8::from(self.failed);
+        let crc = crc32fast::hash(&out[..LEN - 4]);
+        out[LEN - 4..].copy_from_slice(&crc.to_be_bytes());
+        out
+    }
+
+    /// Reads the file of a store that a broker may be using. Returns `None` if it says nothing
+    /// about this boot.
+    pub(crate) fn read(root: &Path) -> Result<Option<Self>, StoreError> {
+        let path = root.join(FILE);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(bytes
+                .first_chunk()
+                .and_then(|bytes| Self::decode(bytes, boot_id()))),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(StoreError::io("read", path, e)),
+        }
+    }
+
+    fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
+        let (content, crc) = bytes.split_at(LEN - 4);
+        // On systems without a boot id all boots look the same.
+        let holds = content.starts_with(MAGIC)
+            && content[8..24] == boot
+            && crc32fast::hash(content).to_be_bytes() == crc;
+        holds.then_some(Self {
+            flushed: crate::commit_log::record::i64_at(content, 24)? as u64,
+            failed: content[32] != 0,
+        })
+    }
+}
+
+pub(crate) struct FlushMarkFile {
+    path: PathBuf,
+    file: File,
+    boot: [u8; 16],
+    noted: Mutex<FlushMarkState>,
+}
+
+impl FlushMarkFile {
+    /// Opens the file in this directory and returns what it says. Call [`FlushMarkFile::begin`]
+    /// before writing to the log.
+    pub(crate) fn open(root: &Path) -> Result<(Self, Option<FlushMarkState>), StoreError> {
+        let path = root.join(FILE);
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(|e| StoreError::io("open", &path, e))?;
+        let mut bytes = [0; LEN];
+        read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
+        let boot = boot_id();
+        let noted = FlushMarkState::decode(&bytes, boot);
+        let mark = Self {
+            path,
+            file,
+            boot,
+            noted: Mutex::new(noted.unwrap_or(FlushMarkState {
+                flushed: 0,
+                failed: false,
+            })),
+        };
+        Ok((mark, noted))
+    }
+
+    fn change(&self, change: impl FnOnce(&mut FlushMarkState)) -> Result<(), StoreError> {
+        let mut noted = self.noted.lock();
+        change(&mut noted);
+        self.write(*noted)
+            .map_err(|e| StoreError::io("write", &self.path, e))
+    }
+
+    fn write(&self, noted: FlushMarkState) -> io::Result<()> {
+        self.file.write_all_at(&noted.encode(self.boot), 0)
+    }
+
+    /// Starts a new process's record: the log is on disk up to `flushed`. A failure of the last
+    /// process stays recorded until a sync succeeds.
+    pub(crate) fn begin(&self, flushed: u64) -> Result<(), StoreError> {
+        self.change(|noted| noted.flushed = flushed)
+    }
+
+    /// Records a successful sync. If this fails on a full disk, the file keeps an older position,
+    /// which is safe.
+    pub(crate) fn record_sync(&self, flushed: u64) {
+        let noted = self.change(|noted| {
+            *noted = FlushMarkState {
+                flushed,
+                failed: false,
+            }
+        });
+        if let Err(error) = noted {
+            tracing::warn!(%error, "could not save how far the log is synced");
+        }
+    }
+
+    /// Records that the log will be written again from this position on.
+    pub(crate) fn record_truncation(&self, position: u64) -> Result<(), StoreError> {
+        self.change(|noted| noted.flushed = noted.flushed.min(position))
+    }
+
+    /// Records that a write or a sync failed.
+    pub(crate) fn record_failure(&self) {
+        if let Err(error) = self.change(|noted| noted.failed = true) {
+            tracing::warn!(%error, "could not save that the disk failed");
+        }
+    }
+}
+
+/// Removes all files below this directory from the page cache, so that they are read from disk
+/// again.
+pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(e) => return Err(e),
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            drop_dir_page_cache(&entry.path(), disk)?;
+            continue;
+        }
+        let file = File::open(entry.path())?;
+        // Modified pages stay in the page cache until they are written. Pages whose write failed
+        // count as clean and are removed.
+        if let Err(error) = disk.sync_data(&file) {
+            tracing::warn!(%error, path = %entry.path().display(), "a file could not be synced");
+        }
+        disk.drop_page_cache(&file, 0, file.metadata()?.len());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_speaks_of_this_run_of_the_kernel_only_and_not_when_it_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mark, none) = FlushMarkFile::open(dir.path()).unwrap();
+        assert_eq!(none, None);
+        mark.begin(5).unwrap();
+        mark.record_sync(9);
+        mark.record_failure();
+        let noted = FlushMarkState {
+            flushed: 9,
+            failed: true,
+        };
+        let (mark, read) = FlushMarkFile::open(dir.path()).unwrap();
+        assert_eq!(read, Some(noted));
+        mark.begin(7).unwrap();
+        mark.record_truncation(8).unwrap();
+        assert!(FlushMarkFile::open(dir.path()).unwrap().1.unwrap().failed);
+        mark.record_sync(7);
+        mark.record_truncation(6).unwrap();
+        let (_, read) = FlushMarkFile::open(dir.path()).unwrap();
+        assert_eq!(read.map(|n| (n.flushed, n.failed)), Some((6, false)));
+        let bytes = noted.encode([7; 16]);
+        assert_eq!(FlushMarkState::decode(&bytes, [7; 16]), Some(noted));
+        assert_eq!(FlushMarkState::decode(&bytes, [8; 16]), None);
+        for at in 0..LEN {
+            let mut bad = bytes;
+            bad[at] ^= 1;
+            assert_eq!(FlushMarkState::decode(&bad, [7; 16]), None, "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Reads records from the log's files. Only a few threads may read at the same time. One call reads
+//! several records that are close together.
+
+use std::ops::{Deref, DerefMut};
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::commit_log::segment::LogSegments;
+use crate::consume_queue::CqUnit;
+
+/// Number of concurrent reads from disk. More would slow down the writer.
+const COLD_READERS: usize = 4;
+/// Largest size of one read, unless a single record is longer.
+const MAX_READ_BYTES: u64 = 256 << 10;
+/// Largest gap between two wanted records that are read together. Reading a small gap costs less
+/// than another call.
+const MAX_GAP: u64 = 4 << 10;
+
+/// Limits the number of concurrent reads from disk, and keeps a buffer for each.
+pub(crate) struct ColdReaderPool {
+    free: Mutex<Vec<CoalescedRead>>,
+    returned: Condvar,
+}
+
+impl Default for ColdReaderPool {
+    fn default() -> Self {
+        Self {
+            free: Mutex::new(
+                (0..COLD_READERS)
+                    .map(|_| CoalescedRead::default())
+                    .collect(),
+            ),
+            returned: Condvar::new(),
+        }
+    }
+}
+
+impl ColdReaderPool {
+    /// Waits until one of the readers is free.
+    pub(crate) fn acquire(&self) -> ColdReader<'_> {
+        let mut free = self.free.lock();
+        loop {
+            if let Some(run) = free.pop() {
+                return ColdReader { readers: self, run };
+            }
+            self.returned.wait(&mut free);
+        }
+    }
+}
+
+/// One of the [`ColdReaderPool`]. It becomes free again when it is dropped.
+pub(crate) struct ColdReader<'a> {
+    readers: &'a ColdReaderPool,
+    run: CoalescedRead,
+}
+
+impl Deref for ColdReader<'_> {
+    type Target = CoalescedRead;
+
+    fn deref(&self) -> &CoalescedRead {
+        &self.run
+    }
+}
+
+impl DerefMut for ColdReader<'_> {
+    fn deref_mut(&mut self) -> &mut CoalescedRead {
+        &mut self.run
+    }
+}
+
+impl Drop for ColdReader<'_> {
+    fn drop(&mut self) {
+        let mut run = std::mem::take(&mut self.run);
+        // Invalidate the buffer, because the log may change until the next read.
+        run.held = 0;
+        run.bytes.truncate(MAX_READ_BYTES as usize);
+        run.bytes.shrink_to(MAX_READ_BYTES as usize);
+        self.readers.free.lock().push(run);
+        self.readers.returned.notify_one();
+    }
+}
+
+/// A part of the log that was read with one call.
+#[derive(Default)]
+pub(crate) struct CoalescedRead {
+    bytes: Vec<u8>,
+    position: u64,
+    /// Number of valid bytes in the buffer.
+    held: usize,
+}
+
+impl CoalescedRead {
+    /// Returns the bytes where the record of a unit should be; `None` if they cannot be read. If
+    /// the file must be read, everything up to `reach` is read too.
+    pub(crate) fn record(
+        &mut self,
+        log: &LogSegments,
+        unit: CqUnit,
+        reach: impl FnOnce() -> u64,
+    ) -> Option<&[u8]> {
+        let (position, size) = (unit.phy_offset as u64, unit.size as usize);
+        if position < log.min() || size > log.size() as usize {
+            return None;
+        }
+        if !self.holds(position, size) {
+            let len = reach().saturating_sub(position) as usize;
+            self.read(log, position, len.max(size));
+            if !self.holds(position, size) {
+                // If a part of the disk cannot be read, only the records in it must be lost. So try
+                // again with this record only.
+                self.read(log, position, size);
+            }
+        }
+        let start = position.checked_sub(self.position)? as usize;
+        self.bytes[..self.held].get(start..start + size)
+    }
+
+    fn holds(&self, position: u64, size: usize) -> bool {
+        position >= self.position && position + size as u64 <= self.position + self.held as u64
+    }
+
+    fn read(&mut self, log: &LogSegments, position: u64, len: usize) {
+        if self.bytes.len() < len {
+            self.bytes.resize(len, 0);
+        }
+        self.position = position;
+        self.held = log.read(position, &mut self.bytes[..len]).unwrap_or(0);
+    }
+}
+
+/// Returns the end position of a read that starts with the first of these units. It includes
+/// further wanted records as long as they are close together and within the limits.
+pub(crate) fn coalesced_end(
+    units: &[CqUnit],
+    wanted: impl Fn(&CqUnit) -> bool,
+    mut count: u32,
+    mut bytes: usize,
+) -> u64 {
+    let (mut begin, mut end) = (None, 0);
+    for unit in units.iter().filter(|unit| wanted(unit)) {
+        let (position, size) = (unit.phy_offset as u64, unit.size as usize);
+        let next = position + size as u64;
+        let begin = *begin.get_or_insert(position);
+        let is_close = end == 0 || position >= end && position - end <= MAX_GAP;
+        if !is_close || end > 0 && (count == 0 || size > bytes || next - begin > MAX_READ_BYTES) {
+            break;
+        }
+        end = next;
+        count = count.saturating_sub(1);
+        bytes = bytes.saturating_sub(size);
+    }
+    end
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_reaches_over_what_is_wanted_and_close() {
+        const FAR: i64 = MAX_GAP as i64 + 1;
+        const LONG: i32 = MAX_READ_BYTES as i32;
+        for (units, count, bytes, end) in [
+            (&[][..], 32, 1_000, 0),
+            (&[(100, 10)], 32, 1_000, 110),
+            (&[(100, 10), (110, 10), (150, 10)], 32, 1_000, 160),
+            // Records that are not wanted are skipped.
+            (&[(100, 10), (110, 7), (150, 10)], 32, 1_000, 160),
+            (&[(100, 10), (110, 7)], 32, 1_000, 110),
+            // The next record is too far away, or before the first one. The latter happens if the
+            // topic was deleted and created again, or if the unit is damaged.
+            (&[(100, 10), (110 + FAR, 10)], 32, 1_000, 110),
+            (&[(100, 10), (109 + FAR, 10)], 32, 1_000, 119 + FAR as u64),
+            (&[(100, 10), (20, 10)], 32, 1_000, 110),
+            // The limits are exceeded, but the first record is always read.
+            (&[(100, 10), (110, 10), (120, 10)], 2, 1_000, 120),
+            (&[(100, 10), (110, 10), (120, 10)], 32, 25, 120),
+            (&[(100, 10), (110, 10)], 0, 0, 110),
+            (
+                &[(100, LONG), (100 + LONG as i64, 1)],
+                32,
+                usize::MAX,
+                100 + MAX_READ_BYTES,
+            ),
+            (&[(100, LONG + 1)], 32, usize::MAX, 101 + MAX_READ_BYTES),
+        ] {
+            let units: Vec<CqUnit> = units
+                .iter()
+                .map(|&(phy_offset, size)| CqUnit {
+                    phy_offset,
+                    size,
+                    tags_code: 0,
+                })
+                .collect();
+            let reached = coalesced_end(&units, |unit| unit.size != 7, count, bytes);
+            assert_eq!(reached, end, "{units:?}");
+        }
+    }
+}

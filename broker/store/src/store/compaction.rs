@@ -1,0 +1,540 @@
+//! Finds the records that a compacted topic must keep although their part of the log will be
+//! deleted: those that are still the newest of their key.
+//!
+//! The caller appends them again ([`MessageStore::append_copies`]). While a [`CompactionScan`]
+//! exists, each append to its queue marks the keys that it replaces, under the same lock that gives
+//! records their order. So a copy never comes after a newer record of its key.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use smallvec::SmallVec;
+
+use crate::commit_log::record::StoredRecord;
+use crate::consume_queue::{ConsumeQueue, CqUnit};
+use crate::error::{NotWritableReason, PutError, StoreError};
+use crate::put::{AppendPriority, AppendResult, PutMessage};
+use crate::store::MessageStore;
+
+/// Most keys that are remembered at once, in about 9 MB: as many as a hash table of 2^18 entries
+/// holds. A queue with more keys is read several times.
+const MAX_KEYS: usize = 7 << 15;
+/// Number of queue entries that are read together.
+const UNITS: usize = 1_024;
+/// Limit of the bytes that are read together, except for a single larger record.
+const READ_BYTES: usize = 1 << 20;
+
+/// Hash of a key. With 128 bits and random seeds, no two keys have the same.
+type KeyHash = [u64; 2];
+
+/// The newest record of a key within the part of a queue that was looked at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NewestRecord {
+    key: KeyHash,
+    pub phy_offset: u64,
+    pub size: u32,
+}
+
+#[derive(Clone, Copy)]
+struct RecordLocation {
+    phy_offset: u64,
+    size: u32,
+    /// A newer record was appended. It may not be visible yet.
+    is_replaced: bool,
+}
+
+/// The newest record of each key. Deleted keys are not in it.
+#[derive(Default)]
+struct CompactionOffsetMap {
+    hashers: [RandomState; 2],
+    places: HashMap<KeyHash, RecordLocation>,
+}
+
+impl CompactionOffsetMap {
+    fn hash(&self, key: &str) -> KeyHash {
+        [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
+    }
+
+    /// Adds the next record of the queue. Returns false if there is no space for its key.
+    fn add(&mut self, key: &str, place: RecordLocation, limit: usize) -> bool {
+        let hash = self.hash(key);
+        if self.places.len() >= limit && !self.places.contains_key(&hash) {
+            return false;
+        }
+        self.places.insert(hash, place);
+        true
+    }
+
+    fn remove(&mut self, key: &str) {
+        let hash = self.hash(key);
+        self.places.remove(&hash);
+    }
+
+    fn replace(&mut self, key: &str) {
+        let hash = self.hash(key);
+        if let Some(place) = self.places.get_mut(&hash) {
+            place.is_replaced = true;
+        }
+    }
+
+    /// The records without a newer one, in the order of the log.
+    fn to_copy(&self) -> Vec<NewestRecord> {
+        let mut all: Vec<NewestRecord> = self
+            .places
+            .iter()
+            .filter(|(_, place)| !place.is_replaced)
+            .map(|(&key, place)| NewestRecord {
+                key,
+                phy_offset: place.phy_offset,
+                size: place.size,
+            })
+            .collect();
+        all.sort_unstable_by_key(|record| record.phy_offset);
+        all
+    }
+}
+
+/// The queue whose appends are watched, with the keys that matter.
+pub(crate) struct WatchedQueue {
+    queue: Arc<ConsumeQueue>,
+    newest: CompactionOffsetMap,
+}
+
+/// The newest record of each key in one part of a queue, without those that have a newer one behind
+/// that part.
+pub struct CompactionScan<'a> {
+    store: &'a MessageStore,
+    queue: &'a Arc<ConsumeQueue>,
+    /// Where the next part begins, if this one is not the last.
+    next_part: Option<i64>,
+    /// Records from this offset on have not been looked at.
+    next: i64,
+}
+
+impl MessageStore {
+    /// Lists the newest record of each key that begins below `below`, from the queue offset `from`
+    /// on. If there are too many keys, the list covers only a part ([`CompactionScan::next_part`]).
+    /// Only one list can exist at a time. Reads the log, and returns an error if `stopped` is set
+    /// meanwhile.
+    pub fn newest_records<'a>(
+        &'a self,
+        queue: &'a Arc<ConsumeQueue>,
+        from: i64,
+        below: u64,
+        stopped: &AtomicBool,
+    ) -> Result<CompactionScan<'a>, StoreError> {
+        self.newest_of(queue, (from, below), MAX_KEYS, stopped)
+    }
+
+    fn newest_of<'a>(
+        &'a self,
+        queue: &'a Arc<ConsumeQueue>,
+        (from, below): (i64, u64),
+        limit: usize,
+        stopped: &AtomicBool,
+    ) -> Result<CompactionScan<'a>, StoreError> {
+        let mut newest = CompactionOffsetMap::default();
+        let mut next_part = None;
+        let next = self.read_keys(queue, from, stopped, |offset, unit, entry| {
+            if unit.phy_offset.unsigned_abs() >= below {
+                return false;
+            }
+            let (key, is_deleted) = match entry {
+                Some(entry) => entry,
+                None => return true,
+            };
+            if is_deleted {
+                newest.remove(key);
+                return true;
+            }
+            let place = RecordLocation {
+                phy_offset: unit.phy_offset.unsigned_abs(),
+                size: unit.size.unsigned_abs(),
+                is_replaced: false,
+            };
+            let has_space = newest.add(key, place, limit);
+            if !has_space {
+                next_part = Some(offset);
+            }
+            has_space
+        })?;
+        let _order = self.append.lock();
+        *self.watched.lock() = Some(WatchedQueue {
+            queue: Arc::clone(queue),
+            newest,
+        });
+        queue.watch(true);
+        Ok(CompactionScan {
+            store: self,
+            queue,
+            next_part,
+            next,
+        })
+    }
+
+    /// Calls `visit` for each visible unit from `from` on, with the key of its record and whether
+    /// the record deletes the key. Ends when `visit` returns false. Returns the offset where it
+    /// ended.
+    fn read_keys(
+        &self,
+        queue: &ConsumeQueue,
+        from: i64,
+        stopped: &AtomicBool,
+        mut visit: impl FnMut(i64, &CqUnit, Option<(&str, bool)>) -> bool,
+    ) -> Result<i64, StoreError> {
+        let mut next = from.max(queue.min_offset());
+        let (mut units, mut bytes) = (Vec::new(), Vec::new());
+        while next < queue.max_offset() {
+            if stopped.load(Ordering::Relaxed) {
+                return Err(NotWritableReason::Shutdown.into());
+            }
+            units.clear();
+            self.queues
+                .units(queue, next, UNITS, &mut units)
+                .map_err(|e| StoreError::io("read the queues in", &self.config.root, e))?;
+            if units.is_empty() {
+                // Its file is missing.
+                next = self.queues.next_file_offset(next).min(queue.max_offset());
+                continue;
+            }
+            let mut rest = units.as_slice();
+            while !rest.is_empty() {
+                let (mut places, mut sum, mut count) = (SmallVec::<[_; 64]>::new(), 0, 0);
+                for unit in rest {
+                    if !unit.is_filler() && unit.is_written() {
+                        let size = unit.size.unsigned_abs();
+                        if !places.is_empty() && sum + size as usize > READ_BYTES {
+                            break;
+                        }
+                        sum += size as usize;
+                        places.push((unit.phy_offset.unsigned_abs(), size));
+                    }
+                    count += 1;
+                }
+                bytes.clear();
+                let mut found = self.read_records(&places, &mut bytes).into_iter();
+                for unit in &rest[..count] {
+                    let is_record = !unit.is_filler() && unit.is_written();
+                    let place = if is_record {
+                        found.next().flatten()
+                    } else {
+                        None
+                    };
+                    let record = place.and_then(|place| StoredRecord::parse(&bytes[place], false));
+                    let key = record.as_ref().and_then(|record| record.property("KEYS"));
+                    let entry = record
+                        .as_ref()
+                        .zip(key.as_deref())
+                        .map(|(record, key)| (key, record.body_len == 0));
+                    if !visit(next, unit, entry) {
+                        return Ok(next);
+                    }
+                    next += 1;
+                }
+                rest = &rest[count..];
+            }
+        }
+        Ok(next)
+    }
+
+    /// Appends copies of records of the list that exists now. If one of them was replaced
+    /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are also
+    /// accepted if the disk is fuller than `diskSpaceWarningLevelRatio`, because they make space:
+    /// without them, the log's oldest file has to stay.
+    pub fn append_copies(
+        &self,
+        copies: &[(NewestRecord, PutMessage<'_>)],
+    ) -> Result<AppendResult, PutError> {
+        let messages: Vec<PutMessage<'_>> = copies.iter().map(|(_, message)| *message).collect();
+        self.check_writable(AppendPriority::Essential, || {
+            copies.iter().map(|(record, _)| record.size as usize).sum()
+        })?;
+        let mut encoded = SmallVec::new();
+        // The record was accepted before, perhaps with another `maxMessageSize`.
+        self.encode(&messages, usize::MAX, &mut encoded)?;
+        self.append_encoded(&messages, &mut encoded, || {
+            if copies.iter().all(|(record, _)| self.is_newest(record)) {
+                Ok(())
+            } else {
+                Err(PutError::Busy("a record has become newer than its copy"))
+            }
+        })
+    }
+
+    fn is_newest(&self, record: &NewestRecord) -> bool {
+        let watched = self.watched.lock();
+        let place = watched
+            .as_ref()
+            .and_then(|watched| watched.newest.places.get(&record.key));
+        place.is_some_and(|place| place.phy_offset == record.phy_offset && !place.is_replaced)
+    }
+
+    /// Notes which keys these messages replace. Called under the append lock.
+    #[cold]
+    pub(crate) fn mark_replaced(&self, messages: &[PutMessage<'_>]) {
+        if let Some(watched) = &mut *self.watched.lock() {
+            for message in messages {
+                if Arc::ptr_eq(message.queue, &watched.queue) {
+                    watched.newest.replace(message.keys);
+                }
+            }
+        }
+    }
+}
+
+impl CompactionScan<'_> {
+    /// The offset with which the next list of this queue begins; `None` if this one is the last.
+    pub fn next_part(&self) -> Option<i64> {
+        self.next_part
+    }
+
+    /// Reads the records that are visible now, and removes the keys that they replace. Returns how
+    /// many are left.
+    pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
+        let mut replaced = Vec::with_capacity(UNITS);
+        let mut left = self.change(|newest| newest.places.len());
+        // Later records are marked when they are appended.
+        let end = self.queue.max_offset();
+        while left > 0 && self.next < end {
+            replaced.clear();
+            self.next = self
+                .store
+                .read_keys(self.queue, self.next, stopped, |_, _, entry| {
+                    let is_first_of_next = replaced.len() == UNITS;
+                    if !is_first_of_next {
+                        replaced.push(entry.map(|(key, _)| key.to_owned()));
+                    }
+                    !is_first_of_next
+                })?;
+            left = self.change(|newest| {
+                for key in replaced.iter().flatten() {
+                    newest.remove(key);
+                }
+                newest.places.len()
+            });
+        }
+        Ok(left)
+    }
+
+    /// The records that must be copied: no newer one was appended for their keys.
+    pub fn to_copy(&self) -> Vec<NewestRecord> {
+        self.change(|newest| newest.to_copy())
+    }
+
+    /// Whether no newer record was appended for its key.
+    pub fn is_newest(&self, record: &NewestRecord) -> bool {
+        self.store.is_newest(record)
+    }
+
+    /// Forgets a record that cannot be read any more.
+    pub fn discard(&self, record: &NewestRecord) {
+        self.change(|newest| newest.places.remove(&record.key));
+    }
+
+    /// Position of the oldest record that is left.
+    pub fn min_phy_offset(&self) -> Option<u64> {
+        self.change(|newest| newest.places.values().map(|place| place.phy_offset).min())
+    }
+
+    fn change<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
+        let mut watched = self.store.watched.lock();
+        watched
+            .as_mut()
+            .map(|watched| change(&mut watched.newest))
+            .unwrap_or_default()
+    }
+}
+
+impl Drop for CompactionScan<'_> {
+    fn drop(&mut self) {
+        self.queue.watch(false);
+        *self.store.watched.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::config::StoreConfig;
+    use crate::put::TagsCode;
+
+    static RUNNING: AtomicBool = AtomicBool::new(false);
+
+    fn open(change: impl FnOnce(&mut StoreConfig)) -> (tempfile::TempDir, Arc<MessageStore>) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = StoreConfig::new(dir.path());
+        config.segment_size = 16 << 10;
+        config.consume_queue_file_size = 20 * 50;
+        config.disk_space_warning_level_ratio = 100;
+        change(&mut config);
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
+        (dir, store)
+    }
+
+    fn message<'a>(
+        queue: &'a Arc<ConsumeQueue>,
+        properties: &'a str,
+        body: &'a [u8],
+    ) -> PutMessage<'a> {
+        PutMessage {
+            queue,
+            flag: 0,
+            sys_flag: 0,
+            born_timestamp: 0,
+            born_host: "127.0.0.1:1".parse().unwrap(),
+            store_host: "127.0.0.1:2".parse().unwrap(),
+            reconsume_times: 0,
+            prepared_transaction_offset: 0,
+            body,
+            properties: properties.as_bytes(),
+            tags_code: TagsCode::Hash(0),
+            unique_key: "",
+            keys: key(properties),
+        }
+    }
+
+    fn key(properties: &str) -> &str {
+        properties
+            .strip_prefix("KEYS\u{1}")
+            .and_then(|rest| rest.strip_suffix('\u{2}'))
+            .unwrap_or_default()
+    }
+
+    fn put(store: &MessageStore, queue: &Arc<ConsumeQueue>, key: &str, value: &str) {
+        let properties = format!("KEYS\u{1}{key}\u{2}");
+        let message = message(queue, &properties, value.as_bytes());
+        while store.append(&[message]).is_err() {
+            store.drive();
+        }
+        store.drive();
+    }
+
+    /// All records from `from` on, as place, key and value.
+    fn read(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> Vec<(u64, String, String)> {
+        let units = store.query_consume_queue(queue.topic(), queue.queue_id(), 0, usize::MAX);
+        units
+            .into_iter()
+            .map(|(at, ..)| at as u64)
+            .filter(|at| *at >= from)
+            .map(|at| {
+                let bytes = store.record_at(at).unwrap();
+                let record = StoredRecord::parse(&bytes, true).unwrap();
+                let properties = std::str::from_utf8(record.properties).unwrap();
+                let body = &bytes[88..88 + record.body_len];
+                let value = String::from_utf8(body.to_vec()).unwrap();
+                (at, key(properties).to_owned(), value)
+            })
+            .collect()
+    }
+
+    fn values(store: &MessageStore, queue: &ConsumeQueue, from: u64) -> BTreeMap<String, String> {
+        let all = read(store, queue, from);
+        all.into_iter()
+            .map(|(_, key, value)| (key, value))
+            .collect()
+    }
+
+    /// Copies what must stay, as the broker does.
+    fn copy(store: &MessageStore, queue: &Arc<ConsumeQueue>, below: u64, limit: usize) {
+        let mut from = 0;
+        loop {
+            let list = store.newest_of(queue, (from, below), limit, &RUNNING);
+            let mut newest = list.unwrap();
+            loop {
+                let appended = store.appended();
+                while store.confirm_offset() < appended {
+                    store.drive();
+                }
+                if newest.catch_up(&RUNNING).unwrap() == 0 {
+                    break;
+                }
+                for record in newest.to_copy() {
+                    let bytes = store.record_at(record.phy_offset).unwrap();
+                    let old = StoredRecord::parse(&bytes, true).unwrap();
+                    let properties = std::str::from_utf8(old.properties).unwrap();
+                    let message = message(queue, properties, &bytes[88..88 + old.body_len]);
+                    while newest.is_newest(&record)
+                        && store.append_copies(&[(record, message)]).is_err()
+                    {
+                        store.drive();
+                    }
+                }
+            }
+            match newest.next_part() {
+                Some(next) => from = next,
+                None => return,
+            }
+        }
+    }
+
+    #[test]
+    fn each_key_has_its_newest_record_behind_the_border() {
+        let (_dir, store) = open(|_| {});
+        let queue = store.queue("state", 0).unwrap();
+        for round in 0..3 {
+            for n in 0..40 {
+                put(&store, &queue, &format!("k{n}"), &format!("{n} {round}"));
+            }
+        }
+        put(&store, &queue, "k7", "");
+        put(&store, &queue, "", "without a key");
+        let border = store.appended();
+        put(&store, &queue, "k8", "after the border");
+        let before = values(&store, &queue, 0);
+        // Fewer keys than there are fit into memory at once.
+        copy(&store, &queue, border, 16);
+        let mut after = values(&store, &queue, border);
+        assert_eq!(after.len(), 39, "all but the deleted one");
+        after.insert("k7".to_owned(), String::new());
+        after.insert(String::new(), "without a key".to_owned());
+        assert_eq!(after, before);
+        // Nothing more is copied.
+        let end = store.appended();
+        copy(&store, &queue, border, 1 << 10);
+        assert_eq!(store.appended(), end);
+        store.shutdown();
+    }
+
+    #[test]
+    fn a_copy_never_follows_a_newer_record_of_its_key() {
+        let (_dir, store) = open(|_| {});
+        let queue = store.queue("state", 0).unwrap();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for n in 0..3_000 {
+                    // Some keys change all the time, others seldom.
+                    let key = if n % 7 == 0 { n % 97 } else { n % 5 };
+                    put(&store, &queue, &format!("k{key}"), &format!("{n:08}"));
+                }
+            });
+            while !writer.is_finished() {
+                copy(&store, &queue, store.confirm_offset(), 50);
+            }
+        });
+        let mut newest = BTreeMap::new();
+        for (at, key, value) in read(&store, &queue, 0) {
+            let before = newest.insert(key.clone(), value.clone());
+            assert!(before.is_none_or(|b| b <= value), "{key} at {at}");
+        }
+        store.shutdown();
+    }
+
+    #[test]
+    fn copies_are_taken_though_the_disk_is_too_full_for_messages() {
+        let (_dir, store) = open(|_| {});
+        let queue = store.queue("state", 0).unwrap();
+        put(&store, &queue, "k", "v");
+        let border = store.appended();
+        store.is_disk_full.store(true, Ordering::Release);
+        let refused = store.append(&[message(&queue, "", b"")]);
+        assert!(matches!(refused, Err(PutError::NotWritable(_))));
+        copy(&store, &queue, border, 10);
+        assert_eq!(values(&store, &queue, border)["k"], "v");
+        store.shutdown();
+    }
+}

@@ -1,0 +1,165 @@
+//! Encodes a message as a record of the CommitLog (upstream `MessageExtEncoder`).
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::commit_log::record::{
+    BORN_HOST_V6, MAGIC_V1, MAGIC_V2, MAX_HEAD, MAX_TOPIC, MAX_TOPIC_V1, PHY_OFFSET_AT,
+    QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, enters_queue, is_indexed, store_time_at,
+};
+use crate::consume_queue::lmq_dispatch::LmqDispatch;
+use crate::error::PutError;
+
+/// An encoded record. Only its offsets and its store timestamp are still missing, as they are known
+/// only under the append lock.
+pub(crate) struct EncodedRecord<'a> {
+    head: [u8; MAX_HEAD],
+    head_len: usize,
+    body: &'a [u8],
+    topic: &'a [u8],
+    v2: bool,
+    properties: &'a [u8],
+    /// If the record is also in light queues: they, and the properties that replace those above.
+    pub(crate) light: Option<Box<LmqDispatch>>,
+    store_time_at: usize,
+    pub(crate) size: usize,
+    pub(crate) in_queue: bool,
+    pub(crate) indexed: bool,
+}
+
+pub(crate) struct RecordFields<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) queue_id: i32,
+    pub(crate) flag: i32,
+    pub(crate) sys_flag: i32,
+    pub(crate) born_timestamp: i64,
+    pub(crate) born_host: SocketAddr,
+    pub(crate) store_host: SocketAddr,
+    pub(crate) reconsume_times: i32,
+    pub(crate) prepared_transaction_offset: i64,
+    pub(crate) body: &'a [u8],
+    pub(crate) properties: &'a [u8],
+}
+
+struct RecordHeaderBuffer {
+    bytes: [u8; MAX_HEAD],
+    len: usize,
+}
+
+impl RecordHeaderBuffer {
+    fn put(&mut self, bytes: &[u8]) {
+        self.bytes[self.len..self.len + bytes.len()].copy_from_slice(bytes);
+        self.len += bytes.len();
+    }
+
+    fn put_host(&mut self, host: SocketAddr) {
+        match host.ip() {
+            IpAddr::V4(ip) => self.put(&ip.octets()),
+            IpAddr::V6(ip) => self.put(&ip.octets()),
+        }
+        self.put(&i32::from(host.port()).to_be_bytes());
+    }
+}
+
+impl<'a> EncodedRecord<'a> {
+    /// The caller must have checked the lengths of topic and properties, and that the record's size
+    /// fits in an i32.
+    pub(crate) fn new(fields: &RecordFields<'a>) -> Self {
+        // Set these two bits from the addresses. Their values in `sys_flag` come from a client or
+        // another record and can be wrong.
+        let mut sys_flag = fields.sys_flag & !(BORN_HOST_V6 | STORE_HOST_V6);
+        if fields.born_host.is_ipv6() {
+            sys_flag |= BORN_HOST_V6;
+        }
+        if fields.store_host.is_ipv6() {
+            sys_flag |= STORE_HOST_V6;
+        }
+        let topic = fields.topic.as_bytes();
+        let v2 = topic.len() > MAX_TOPIC_V1;
+        let head_len = 88
+            + if sys_flag & BORN_HOST_V6 != 0 { 12 } else { 0 }
+            + if sys_flag & STORE_HOST_V6 != 0 { 12 } else { 0 };
+        let size = head_len
+            + fields.body.len()
+            + 1
+            + usize::from(v2)
+            + topic.len()
+            + 2
+            + fields.properties.len();
+        let mut head = RecordHeaderBuffer {
+            bytes: [0; MAX_HEAD],
+            len: 0,
+        };
+        head.put(&(size as i32).to_be_bytes());
+        head.put(&if v2 { MAGIC_V2 } else { MAGIC_V1 }.to_be_bytes());
+        head.put(&(crc32fast::hash(fields.body) & 0x7fff_ffff).to_be_bytes());
+        head.put(&fields.queue_id.to_be_bytes());
+        head.put(&fields.flag.to_be_bytes());
+        head.put(&[0; 16]); // queue offset, physical offset
+        head.put(&sys_flag.to_be_bytes());
+        head.put(&fields.born_timestamp.to_be_bytes());
+        head.put_host(fields.born_host);
+        head.put(&[0; 8]); // store timestamp
+        head.put_host(fields.store_host);
+        head.put(&fields.reconsume_times.to_be_bytes());
+        head.put(&fields.prepared_transaction_offset.to_be_bytes());
+        head.put(&(fields.body.len() as i32).to_be_bytes());
+        debug_assert_eq!(head.len, head_len);
+        Self {
+            head: head.bytes,
+            head_len,
+            body: fields.body,
+            topic,
+            v2,
+            properties: fields.properties,
+            light: None,
+            store_time_at: store_time_at(sys_flag),
+            size,
+            in_queue: enters_queue(sys_flag),
+            indexed: is_indexed(sys_flag),
+        }
+    }
+
+    /// Adds the offsets in light queues to the properties. Call it under the append lock.
+    pub(crate) fn place_in_light_queues(&mut self) -> Result<(), PutError> {
+        if let Some(light) = &mut self.light {
+            light.assign_offsets()?;
+            let topic = 1 + usize::from(self.v2) + self.topic.len();
+            self.size = self.head_len + self.body.len() + topic + 2 + light.properties.len();
+            self.head[..4].copy_from_slice(&(self.size as i32).to_be_bytes());
+        }
+        Ok(())
+    }
+
+    /// Sets the offsets and the store timestamp, and passes the record to `put` in pieces.
+    pub(crate) fn write(
+        &mut self,
+        queue_offset: i64,
+        phy_offset: u64,
+        store_timestamp: i64,
+        mut put: impl FnMut(&[u8]),
+    ) {
+        self.head[QUEUE_OFFSET_AT..PHY_OFFSET_AT].copy_from_slice(&queue_offset.to_be_bytes());
+        self.head[PHY_OFFSET_AT..SYS_FLAG_AT].copy_from_slice(&phy_offset.to_be_bytes());
+        self.head[self.store_time_at..self.store_time_at + 8]
+            .copy_from_slice(&store_timestamp.to_be_bytes());
+        put(&self.head[..self.head_len]);
+        put(self.body);
+        let mut topic = [0u8; 2 + MAX_TOPIC + 2];
+        let prefix = if self.v2 {
+            topic[..2].copy_from_slice(&(self.topic.len() as u16).to_be_bytes());
+            2
+        } else {
+            topic[0] = self.topic.len() as u8;
+            1
+        };
+        let end = prefix + self.topic.len();
+        topic[prefix..end].copy_from_slice(self.topic);
+        let properties = match &self.light {
+            None => self.properties,
+            Some(light) => &light.properties,
+        };
+        topic[end..end + 2].copy_from_slice(&(properties.len() as u16).to_be_bytes());
+        put(&topic[..end + 2]);
+        put(properties);
+    }
+}

@@ -1,0 +1,451 @@
+//! Reads messages by queue offset. New messages are read from memory. The number of threads that
+//! read older ones from disk is limited.
+
+use std::cell::RefCell;
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+
+use crate::commit_log::record;
+use crate::consume_queue::{CqUnit, UNIT};
+use crate::put::MessageArrival;
+use crate::store::cold_read::CoalescedRead;
+use crate::store::dynamic_config::DynamicConfig;
+use crate::store::{MessageStore, cold_read};
+
+/// Results of upstream's `GetMessageStatus`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GetMessageStatus {
+    Found,
+    NoMatchedMessage,
+    MessageWasRemoving,
+    OffsetFoundNull,
+    OffsetOverflowBadly,
+    OffsetOverflowOne,
+    OffsetTooSmall,
+    NoMatchedLogicQueue,
+    NoMessageInQueue,
+    ServiceNotAvailable,
+}
+
+/// Decides by the properties of a message, as they are stored.
+pub trait PropertyFilter: Sync {
+    fn matches(&self, properties: &[u8]) -> bool;
+}
+
+#[derive(Clone, Copy)]
+pub enum MessageFilter<'a> {
+    All,
+    /// Hashes of the wanted tags, sign-extended to 64 bits.
+    Tags(&'a [i64]),
+    /// The same, and the records that have one of the hashes must pass the filter.
+    ExactTags(&'a [i64], &'a dyn PropertyFilter),
+    Properties(&'a dyn PropertyFilter),
+}
+
+#[derive(Clone, Copy)]
+pub struct GetMessageRequest<'a> {
+    pub topic: &'a str,
+    pub queue_id: i32,
+    pub offset: i64,
+    pub max_count: u32,
+    /// Additional limit besides the store's own limits; `usize::MAX` for none.
+    pub max_bytes: usize,
+    pub filter: MessageFilter<'a>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GetMessageResult {
+    pub status: GetMessageStatus,
+    pub next_begin_offset: i64,
+    pub min_offset: i64,
+    pub max_offset: i64,
+    /// Number of records that were appended to the output, and their bytes.
+    pub count: u32,
+    pub bytes: usize,
+    /// The consumer is so far behind that a slave should serve it.
+    pub suggest_pulling_from_slave: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GetMessageOutcome {
+    Done(GetMessageResult),
+    /// The first record is not in memory, or a filter by properties has many messages to look at.
+    /// Call `get_message_cold` from a thread that may block.
+    Cold,
+}
+
+/// Upper limit of units that one read checks, as upstream's: 16,000 bytes of the queue, or 20 units
+/// for each wanted message if that is more.
+const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
+/// With a filter by properties, one read looks at this many messages, and at this many bytes. That
+/// is a few milliseconds' work on a thread that may block; a consumer of rare messages needs few
+/// responses then.
+const MAX_FILTER_MESSAGES: usize = 64_000;
+const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
+/// The same on a thread that must not block. If this is not enough for a full response, the other
+/// thread begins anew.
+const QUICK_FILTER_MESSAGES: usize = 500;
+const QUICK_FILTER_BYTES: usize = 512 * 1024;
+/// Units looked at in one go.
+const STEP: usize = 128;
+impl MessageFilter<'_> {
+    fn matches_tags_code(&self, tags_code: i64) -> bool {
+        match self {
+            MessageFilter::Tags(wanted) | MessageFilter::ExactTags(wanted, _) => {
+                wanted.contains(&tags_code)
+            }
+            MessageFilter::All | MessageFilter::Properties(_) => true,
+        }
+    }
+
+    /// Whether a unit stands for a record that may be wanted.
+    fn matches_unit(&self, unit: &CqUnit) -> bool {
+        unit.is_written() && !unit.is_filler() && self.matches_tags_code(unit.tags_code)
+    }
+
+    fn matches_record(&self, record: &[u8]) -> bool {
+        match self {
+            MessageFilter::Properties(filter) | MessageFilter::ExactTags(_, filter) => {
+                record::properties(record).is_some_and(|properties| filter.matches(properties))
+            }
+            MessageFilter::All | MessageFilter::Tags(_) => true,
+        }
+    }
+}
+
+thread_local! {
+    static UNITS: RefCell<Vec<CqUnit>> = const { RefCell::new(Vec::new()) };
+}
+
+impl MessageStore {
+    /// Copies whole records from memory. Never reads a file.
+    pub fn get_message(
+        &self,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+    ) -> GetMessageOutcome {
+        let outcome = UNITS.with_borrow_mut(|units| self.get(request, out, None, units));
+        if let GetMessageOutcome::Done(result) = &outcome {
+            self.count(result);
+        }
+        outcome
+    }
+
+    /// Like [`MessageStore::get_message`], but also reads from disk and blocks.
+    pub fn get_message_cold(
+        &self,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+    ) -> GetMessageResult {
+        let mut reader = self.cold_readers.acquire();
+        let outcome = self.get(request, out, Some(&mut reader), &mut Vec::new());
+        drop(reader);
+        let result = match outcome {
+            GetMessageOutcome::Done(result) => result,
+            GetMessageOutcome::Cold => {
+                GetMessageResult::without(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
+            }
+        };
+        self.count(&result);
+        result
+    }
+
+    /// Whether a filter takes a message that has just arrived. True as well if memory does not hold
+    /// it any more: a read will tell.
+    pub fn matches_arrival(&self, arrival: &MessageArrival, filter: &MessageFilter<'_>) -> bool {
+        if !matches!(filter, MessageFilter::Properties(_)) {
+            return filter.matches_tags_code(arrival.tags_code);
+        }
+        let (from, size) = (arrival.phy_offset, arrival.size as usize);
+        let mut wanted = None;
+        let mut parts = Vec::new();
+        let found = self.ring.cursor().read(from, from + size as u64, |piece| {
+            if piece.len() == size {
+                wanted = Some(filter.matches_record(piece));
+            } else {
+                parts.extend_from_slice(piece);
+            }
+        });
+        !found || wanted.unwrap_or_else(|| filter.matches_record(&parts))
+    }
+
+    fn count(&self, result: &GetMessageResult) {
+        if result.status == GetMessageStatus::Found {
+            self.counters.get_found.fetch_add(1, Ordering::Relaxed);
+            self.counters
+                .get_messages
+                .fetch_add(u64::from(result.count), Ordering::Relaxed);
+        } else {
+            self.counters.get_miss.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Follows upstream `DefaultMessageStore.getMessage`.
+    fn get(
+        &self,
+        request: &GetMessageRequest<'_>,
+        out: &mut BytesMut,
+        mut cold: Option<&mut CoalescedRead>,
+        units: &mut Vec<CqUnit>,
+    ) -> GetMessageOutcome {
+        use GetMessageStatus::*;
+        let offset = request.offset;
+        if self.is_closed() {
+            return GetMessageOutcome::Done(GetMessageResult::without(
+                ServiceNotAvailable,
+                0,
+                0,
+                0,
+            ));
+        }
+        let corrected = |to: i64| {
+            if self.config.correct_offsets {
+                to
+            } else {
+                offset
+            }
+        };
+        let Some(queue) = self.find_queue(request.topic, request.queue_id) else {
+            return GetMessageOutcome::Done(GetMessageResult::without(
+                NoMatchedLogicQueue,
+                corrected(0),
+                0,
+                0,
+            ));
+        };
+        // Read the maximum first. Retention may raise the minimum meanwhile, but never above this
+        // maximum.
+        let max = queue.max_offset();
+        let min = queue.min_offset();
+        let without = |status, next| {
+            GetMessageOutcome::Done(GetMessageResult::without(status, next, min, max))
+        };
+        if max == 0 {
+            return without(NoMessageInQueue, corrected(0));
+        } else if offset < min {
+            return without(OffsetTooSmall, corrected(min));
+        } else if offset == max {
+            return without(OffsetOverflowOne, corrected(offset));
+        } else if offset > max {
+            return without(OffsetOverflowBadly, corrected(max));
+        }
+
+        let log_end = self.confirm_offset();
+        let in_memory = (self.memory_bytes as f64 * self.live.in_memory_ratio() / 100.0) as u64;
+        let limits = TransferLimits::new(&self.live, request);
+        let by_properties = matches!(request.filter, MessageFilter::Properties(_));
+        let is_quick = by_properties && cold.is_none();
+        let (max_filter_messages, max_filter_bytes) = if is_quick {
+            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
+        } else {
+            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
+        };
+        let max_units = if by_properties {
+            max_filter_messages
+        } else {
+            MAX_FILTER_UNITS.max(
+                usize::try_from(request.max_count)
+                    .unwrap_or(usize::MAX)
+                    .saturating_mul(20),
+            )
+        };
+        let mut filtered_bytes = 0;
+        let mut is_full = false;
+        let begin = out.len();
+        // Without a filter no more units are looked at than may be served.
+        let step = match request.filter {
+            MessageFilter::All => limits.count.clamp(1, STEP as u32) as usize,
+            _ => STEP,
+        };
+        let mut cursor = self.ring.cursor();
+        let mut result = GetMessageResult::without(NoMatchedMessage, offset, min, max);
+        let mut next = offset;
+        let mut scanned = 0;
+        // If a log file is deleted or missing, all units that point into it are skipped.
+        let mut removed_below = 0;
+        let (mut first_phy, mut last_phy) = (u64::MAX, 0);
+        'scan: while scanned < max_units && next < max {
+            units.clear();
+            let want = step.min(max_units - scanned).min((max - next) as usize);
+            if !queue.units_in_memory(next, want, units) {
+                if cold.is_none() {
+                    if result.count == 0 {
+                        return GetMessageOutcome::Cold;
+                    }
+                    break;
+                }
+                if let Err(error) = self.queues.units(&queue, next, want, units) {
+                    tracing::error!(topic = request.topic, queue_id = request.queue_id, %error, "a consume queue cannot be read");
+                    result.status = ServiceNotAvailable;
+                    break;
+                }
+                if units.is_empty() {
+                    if result.count == 0 {
+                        result.status = OffsetFoundNull;
+                        next = self.queues.next_file_offset(next).min(max);
+                    }
+                    break;
+                }
+            }
+            for (at, unit) in units.iter().enumerate() {
+                let phy = unit.phy_offset as u64;
+                if unit.is_filler() || !unit.is_written() || phy < removed_below {
+                    next += 1;
+                    scanned += 1;
+                    continue;
+                }
+                let on_disk = log_end.saturating_sub(phy) > in_memory;
+                let size = unit.size as usize;
+                if limits.reached(&result, size, on_disk) {
+                    is_full = true;
+                    break 'scan;
+                }
+                if request.filter.matches_tags_code(unit.tags_code) {
+                    let start = out.len();
+                    let end = phy + unit.size as u64;
+                    // A filter by properties looks at a whole record where it lies: most are not
+                    // wanted, and not copied.
+                    let wants = |piece: &[u8]| {
+                        (by_properties && piece.len() == size)
+                            .then(|| request.filter.matches_record(piece))
+                    };
+                    let mut wanted = None;
+                    let in_ring = phy >= self.ring.oldest()
+                        && cursor.read(phy, end, |piece| {
+                            wanted = wants(piece);
+                            if wanted != Some(false) {
+                                out.extend_from_slice(piece);
+                            }
+                        });
+                    let found = in_ring || {
+                        out.truncate(start);
+                        let Some(run) = &mut cold else {
+                            if result.count == 0 {
+                                return GetMessageOutcome::Cold;
+                            }
+                            break 'scan;
+                        };
+                        let (count, bytes) = if by_properties {
+                            (u32::MAX, usize::MAX)
+                        } else {
+                            limits.remaining(&result, on_disk)
+                        };
+                        let by_unit = |unit: &CqUnit| request.filter.matches_unit(unit);
+                        let reach =
+                            || cold_read::coalesced_end(&units[at..], by_unit, count, bytes);
+                        run.record(&self.log, *unit, reach).is_some_and(|record| {
+                            wanted = wants(record);
+                            if wanted == Some(false) {
+                                return true;
+                            }
+                            // Clients ignore everything behind a damaged record in a response.
+                            let is_sound = record::is_valid(record, phy);
+                            if is_sound {
+                                out.extend_from_slice(record);
+                            }
+                            is_sound
+                        })
+                    };
+                    if !found {
+                        if result.count == 0 {
+                            result.status = MessageWasRemoving;
+                        }
+                        if phy < self.log.min() || self.log.is_lost(phy) {
+                            removed_below = phy - phy % self.log.size() + self.log.size();
+                        }
+                    } else if wanted.unwrap_or_else(|| request.filter.matches_record(&out[start..]))
+                    {
+                        result.status = Found;
+                        result.count += 1;
+                        result.bytes += size;
+                        first_phy = first_phy.min(phy);
+                        last_phy = last_phy.max(end);
+                    } else {
+                        out.truncate(start);
+                    }
+                }
+                result.suggest_pulling_from_slave = on_disk;
+                next += 1;
+                scanned += 1;
+                if by_properties {
+                    filtered_bytes += size;
+                    if filtered_bytes >= max_filter_bytes {
+                        break 'scan;
+                    }
+                }
+            }
+        }
+        if is_quick && !is_full && next < max {
+            out.truncate(begin);
+            return GetMessageOutcome::Cold;
+        }
+        result.next_begin_offset = next;
+        if cold.is_some() && result.suggest_pulling_from_slave && first_phy < last_phy {
+            self.drop_page_cache(first_phy, last_phy);
+        }
+        GetMessageOutcome::Done(result)
+    }
+
+    /// Removes data from the page cache that a slow consumer has read. Otherwise it would displace
+    /// the newest part of the log.
+    fn drop_page_cache(&self, from: u64, to: u64) {
+        let Some(segment) = self.log.at(from) else {
+            return;
+        };
+        let to = to.min(segment.end());
+        crate::fs::platform::drop_page_cache(&segment.file, from - segment.base, to - from);
+    }
+}
+
+struct TransferLimits {
+    count: u32,
+    bytes: usize,
+    memory: (usize, u32),
+    disk: (usize, u32),
+}
+
+impl TransferLimits {
+    fn new(live: &DynamicConfig, request: &GetMessageRequest<'_>) -> Self {
+        Self {
+            count: request.max_count,
+            bytes: request.max_bytes,
+            memory: live.transfer_in_memory(),
+            disk: live.transfer_on_disk(),
+        }
+    }
+
+    /// Whether the next record exceeds a limit. The first record is always returned.
+    fn reached(&self, result: &GetMessageResult, size: usize, on_disk: bool) -> bool {
+        let (count, bytes) = self.remaining(result, on_disk);
+        result.count > 0 && (count == 0 || size > bytes)
+    }
+
+    /// Records and bytes that may still follow.
+    fn remaining(&self, result: &GetMessageResult, on_disk: bool) -> (u32, usize) {
+        let (bytes, count) = if on_disk { self.disk } else { self.memory };
+        (
+            self.count.min(count).saturating_sub(result.count),
+            self.bytes.min(bytes).saturating_sub(result.bytes),
+        )
+    }
+}
+
+impl GetMessageResult {
+    fn without(
+        status: GetMessageStatus,
+        next_begin_offset: i64,
+        min_offset: i64,
+        max_offset: i64,
+    ) -> Self {
+        Self {
+            status,
+            next_begin_offset,
+            min_offset,
+            max_offset,
+            count: 0,
+            bytes: 0,
+            suggest_pulling_from_slave: false,
+        }
+    }
+}

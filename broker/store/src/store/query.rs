@@ -1,0 +1,329 @@
+//! Reads messages by position, key or time.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::commit_log::record;
+use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekedRecord, StoredRecord};
+use crate::consume_queue::{ConsumeQueue, partition};
+use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
+
+/// Consumers that were running when their master went away are back within this time.
+const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
+
+/// Records that one query by key returns at most, whatever is asked (upstream `maxMsgsNumBatch`).
+const MAX_QUERY: usize = 64;
+
+/// If the gap between two records is not larger than this, they are read together.
+const MAX_GAP: u64 = 16 << 10;
+
+impl MessageStore {
+    /// Whether the record of a queue's unit is visible. A record enters its queue a moment before,
+    /// and its arrival is reported afterwards.
+    pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
+        // A unit that only fills a gap of a queue names no record: it is not waited for.
+        let end = phy_offset + u64::from(size);
+        u64::from(size) > self.log.size() || end <= self.confirm_offset()
+    }
+
+    /// Reads the records at these positions, which must be in ascending order, into `out`. Returns
+    /// the place of each record, None if it is not in the log. Neighbours are read at once. May
+    /// read from disk.
+    pub fn read_records(
+        &self,
+        places: &[(u64, u32)],
+        out: &mut Vec<u8>,
+    ) -> Vec<Option<Range<usize>>> {
+        let (min, confirm) = (self.min_phy_offset(), self.confirm_offset());
+        let segment = |at: u64| at / self.log.size();
+        let mut found = Vec::with_capacity(places.len());
+        let mut rest = places;
+        while let Some(&(first, _)) = rest.first() {
+            let (mut end, mut count) = (first, 0);
+            for &(at, size) in rest {
+                let close = (first..=end + MAX_GAP).contains(&at);
+                if count > 0 && !(close && segment(at) == segment(first)) {
+                    break;
+                }
+                end = end.max(at + u64::from(size));
+                count += 1;
+            }
+            let start = out.len();
+            let held = first >= min && end <= confirm && end - first <= self.log.size();
+            let read = held && self.read_log(first, (end - first) as usize, out).is_ok();
+            for &(at, size) in &rest[..count] {
+                let from = start + (at - first) as usize;
+                let place = from..from + size as usize;
+                let whole = read && record::is_valid(&out[place.clone()], at);
+                // A damaged or missing record must not affect the others.
+                found.push(if whole {
+                    Some(place)
+                } else {
+                    let record = self.record_at(at);
+                    record
+                        .filter(|r| r.len() == size as usize && record::is_valid(r, at))
+                        .map(|record| {
+                            let from = out.len();
+                            out.extend_from_slice(&record);
+                            from..out.len()
+                        })
+                });
+            }
+            rest = &rest[count..];
+        }
+        found
+    }
+
+    /// The whole record that begins at `phy_offset`; None if none does, or if it is not visible
+    /// yet.
+    pub fn record_at(&self, phy_offset: u64) -> Option<Bytes> {
+        let end = self.confirm_offset();
+        if phy_offset < self.min_phy_offset() || phy_offset.checked_add(END_FILE_MIN_BLANK)? > end {
+            return None;
+        }
+        let mut bytes = Vec::new();
+        self.read_log(phy_offset, END_FILE_MIN_BLANK as usize, &mut bytes)
+            .ok()?;
+        let PeekedRecord::Record { size } = record::peek(&bytes) else {
+            return None;
+        };
+        let rest = self.log.size() - phy_offset % self.log.size();
+        if size as u64 > rest || phy_offset + size as u64 > end {
+            return None;
+        }
+        bytes.clear();
+        self.read_log(phy_offset, size, &mut bytes).ok()?;
+        StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+        Some(bytes.into())
+    }
+
+    /// Like [`MessageStore::record_at`], but only from memory. Never reads a file.
+    pub fn record_in_memory(&self, phy_offset: u64) -> Option<Vec<u8>> {
+        let end = self.confirm_offset();
+        let mut cursor = self.ring.cursor();
+        let mut read = |to: u64| {
+            let mut bytes = Vec::new();
+            let is_read =
+                to <= end && cursor.read(phy_offset, to, |piece| bytes.extend_from_slice(piece));
+            is_read.then_some(bytes)
+        };
+        let head = read(phy_offset.checked_add(END_FILE_MIN_BLANK)?)?;
+        let PeekedRecord::Record { size } = record::peek(&head) else {
+            return None;
+        };
+        let bytes = read(phy_offset.checked_add(size as u64)?)?;
+        StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
+        Some(bytes)
+    }
+
+    /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored
+    /// within `begin..=end` (ms). Blocks.
+    pub fn query(
+        &self,
+        topic: &str,
+        key: &str,
+        max: usize,
+        begin: i64,
+        end: i64,
+    ) -> QueryMessageResult {
+        let Some(index) = &self.index else {
+            return QueryMessageResult::default();
+        };
+        let hash = record::index_hash(record::java_hash(record::java_hash(0, topic), "#"), key);
+        let max = max.min(MAX_QUERY);
+        let found = index.query(hash, max, begin, end).unwrap_or_else(|error| {
+            tracing::error!(topic, key, %error, "the index cannot be read");
+            Vec::new()
+        });
+        // The index contains only hashes and whole seconds. Remove records that do not match
+        // exactly.
+        let wanted = |record: &Bytes| {
+            StoredRecord::parse(record, false)
+                .is_some_and(|r| r.topic == topic && (begin..=end).contains(&r.store_timestamp))
+        };
+        QueryMessageResult {
+            records: found
+                .into_iter()
+                .filter_map(|phy_offset| self.record_at(phy_offset))
+                .filter(wanted)
+                .collect(),
+            index_last_update_timestamp: index.last_timestamp(),
+            index_last_update_phy_offset: index.last_phy().map_or(0, |p| p as i64),
+        }
+    }
+
+    fn store_time(&self, queue: &ConsumeQueue, queue_offset: i64) -> Option<i64> {
+        let unit = self
+            .queues
+            .unit(queue, queue_offset)
+            .filter(|u| !u.is_filler())?;
+        self.store_time_at_phy(u64::try_from(unit.phy_offset).ok()?)
+    }
+
+    /// Store timestamp of the first readable record at or after a queue offset. `None` if it is
+    /// before the start of the log.
+    fn store_time_from(&self, queue: &ConsumeQueue, mut queue_offset: i64) -> Option<i64> {
+        const STEP: usize = 1024;
+        let mut units = Vec::new();
+        while queue_offset < queue.max_offset() {
+            units.clear();
+            self.queues
+                .units(queue, queue_offset, STEP, &mut units)
+                .ok()?;
+            for unit in units.iter().filter(|unit| !unit.is_filler()) {
+                let mut phy_offset = u64::try_from(unit.phy_offset).ok()?;
+                if phy_offset < self.min_phy_offset() {
+                    return None;
+                }
+                while self.log.is_lost(phy_offset) {
+                    phy_offset = phy_offset - phy_offset % self.log.size() + self.log.size();
+                }
+                let time = self.store_time_at_phy(phy_offset);
+                if time.is_some() {
+                    return time;
+                }
+            }
+            queue_offset += units.len().max(1) as i64;
+        }
+        None
+    }
+
+    fn store_time_at_phy(&self, phy_offset: u64) -> Option<i64> {
+        if phy_offset < self.min_phy_offset() || phy_offset >= self.confirm_offset() {
+            return None;
+        }
+        let mut head = Vec::with_capacity(record::STORE_TIMESTAMP_HEAD);
+        self.read_log(phy_offset, record::STORE_TIMESTAMP_HEAD, &mut head)
+            .ok()?;
+        record::store_timestamp(&head)
+    }
+
+    /// Finds a queue offset by time. Returns 0 if the queue is unknown or empty. May read from
+    /// disk.
+    pub fn offset_by_time(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        timestamp: i64,
+        boundary: BoundaryType,
+    ) -> i64 {
+        let Some(queue) = self.find_queue(topic, queue_id) else {
+            return 0;
+        };
+        let (min, max) = (queue.min_offset(), queue.max_offset());
+        if max <= min {
+            return 0;
+        }
+        // Records before the start of the log count as old. A lost record counts with the time of
+        // the next one.
+        let before = |limit: &dyn Fn(i64) -> bool| {
+            partition(min, max, |i| {
+                Ok(self.store_time_from(&queue, i).is_none_or(limit))
+            })
+            .unwrap_or(min)
+        };
+        match boundary {
+            BoundaryType::Lower => before(&|time| time < timestamp),
+            BoundaryType::Upper => (before(&|time| time <= timestamp) - 1).max(min),
+        }
+    }
+
+    /// Notes that this broker takes messages as a master from now on.
+    pub fn record_promotion(&self) {
+        *self.taken_over.lock() = Some((self.appended(), self.clock.monotonic()));
+    }
+
+    /// Notes that a topic was deleted. If it is created again, running consumers have read further
+    /// than its new queues go. That must not end what a take-over shortly before has begun.
+    pub(crate) fn record_topic_deletion(&self) {
+        let now = self.clock.monotonic();
+        let mut taken_over = self.taken_over.lock();
+        let recent =
+            taken_over.filter(|(_, when)| now.saturating_sub(*when) <= CONSUMER_RECONNECT_WINDOW);
+        let log_end = recent.map_or_else(|| self.appended(), |(log_end, _)| log_end);
+        *taken_over = Some((log_end, now));
+    }
+
+    /// The offset of the queue's first message since this broker took over as master, or a topic
+    /// was deleted. A consumer that has read further than the queue goes has seen messages that are
+    /// lost, but none of those. `None` if that was long ago: then such an offset has another
+    /// reason. May read from disk.
+    pub fn first_offset_since_promotion(&self, queue: &ConsumeQueue) -> Option<i64> {
+        let (log_end, when) = (*self.taken_over.lock())?;
+        if self.clock.monotonic().saturating_sub(when) > CONSUMER_RECONNECT_WINDOW {
+            return None;
+        }
+        let is_older = |offset| {
+            let unit = self.queues.unit(queue, offset);
+            unit.is_none_or(|unit| u64::try_from(unit.phy_offset).is_ok_and(|at| at < log_end))
+        };
+        partition(queue.min_offset(), queue.max_offset(), |offset| {
+            Ok(is_older(offset))
+        })
+        .ok()
+    }
+
+    /// Store timestamp of the record at a queue offset; None if it is not there.
+    pub fn store_time_at(&self, topic: &str, queue_id: i32, queue_offset: i64) -> Option<i64> {
+        self.store_time(&*self.find_queue(topic, queue_id)?, queue_offset)
+    }
+
+    /// Store timestamp of the queue's first record, or -1.
+    pub fn earliest_store_time(&self, topic: &str, queue_id: i32) -> i64 {
+        let Some(queue) = self.find_queue(topic, queue_id) else {
+            return -1;
+        };
+        self.store_time_from(&queue, queue.min_offset())
+            .unwrap_or(-1)
+    }
+
+    /// Store timestamp of the log's first record, or -1.
+    pub fn earliest_message_time(&self) -> i64 {
+        self.store_time_at_phy(self.min_phy_offset()).unwrap_or(-1)
+    }
+
+    /// The offset that the queue's next visible record will have; 0 if the queue is unknown.
+    pub fn max_offset(&self, topic: &str, queue_id: i32) -> i64 {
+        self.find_queue(topic, queue_id)
+            .map_or(0, |queue| queue.max_offset())
+    }
+
+    pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
+        self.find_queue(topic, queue_id)
+            .map_or(0, |queue| queue.min_offset())
+    }
+
+    /// Returns units as `(phy_offset, size, tags_code)`, starting at `offset`, for
+    /// QUERY_CONSUME_QUEUE.
+    pub fn query_consume_queue(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+        count: usize,
+    ) -> Vec<(i64, i32, i64)> {
+        let Some(queue) = self.find_queue(topic, queue_id) else {
+            return Vec::new();
+        };
+        let mut units = Vec::new();
+        let mut next = offset.max(queue.min_offset());
+        while units.len() < count {
+            let held = units.len();
+            if self
+                .queues
+                .units(&queue, next, count - held, &mut units)
+                .is_err()
+                || units.len() == held
+            {
+                break;
+            }
+            next += (units.len() - held) as i64;
+        }
+        units
+            .into_iter()
+            .map(|u| (u.phy_offset, u.size, u.tags_code))
+            .collect()
+    }
+}

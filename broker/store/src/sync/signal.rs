@@ -1,0 +1,62 @@
+//! Signals between threads. No signal is lost, and several requests wake the thread only once.
+
+use std::time::Duration;
+
+use crate::sync::{AtomicBool, Condvar, Mutex, Ordering, fence};
+
+/// Wakes a waiting thread. If the thread is not waiting at that moment, its next wait returns at
+/// once.
+pub(crate) struct WakeSignal {
+    raised: Mutex<bool>,
+    condition: Condvar,
+}
+
+impl Default for WakeSignal {
+    fn default() -> Self {
+        Self {
+            raised: Mutex::new(false),
+            condition: Condvar::new(),
+        }
+    }
+}
+
+impl WakeSignal {
+    pub(crate) fn raise(&self) {
+        let mut raised = self.raised.lock();
+        if !*raised {
+            *raised = true;
+            self.condition.notify_one();
+        }
+    }
+
+    pub(crate) fn wait(&self, timeout: Duration) {
+        let mut raised = self.raised.lock();
+        if !*raised {
+            self.condition.wait_for(&mut raised, timeout);
+        }
+        *raised = false;
+    }
+}
+
+/// A request to another thread. Repeated requests before the thread reacts cause only one signal.
+/// The thread then sees everything that happened before any of these requests.
+pub(crate) struct WakeRequest(AtomicBool);
+
+impl WakeRequest {
+    pub(crate) fn new() -> Self {
+        Self(AtomicBool::new(false))
+    }
+
+    pub(crate) fn request(&self, signal: &WakeSignal) {
+        if !self.0.swap(true, Ordering::AcqRel) {
+            signal.raise();
+        }
+    }
+
+    /// Whether there was a request since the last call.
+    pub(crate) fn take(&self) -> bool {
+        let wanted = self.0.swap(false, Ordering::AcqRel);
+        fence(Ordering::SeqCst);
+        wanted
+    }
+}

@@ -1,0 +1,12 @@
+//! Names and ids with a fixed meaning (upstream `MixAll`, `TopicValidator`, `NamesrvUtil`).
+
+/// The `brokerId` of a master.
+pub const MASTER_ID: i64 = 0;
+/// The name server's KV namespace that lists the queues of ordered topics.
+pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
+/// The topic whose configuration automatically created topics inherit.
+pub const AUTO_CREATE_TOPIC_KEY_TOPIC: &str = "TBW102";
+/// Prefix of a consumer group's retry topic.
+pub const RETRY_GROUP_TOPIC_PREFIX: &str = "%RETRY%";
+/// Prefix of a consumer group's dead-letter topic.
+pub const DLQ_GROUP_TOPIC_PREFIX: &str = "%DLQ%";

@@ -1,0 +1,79 @@
+//! What serves the requests of a connection, and within which limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use protocol::MAX_FRAME;
+
+use super::{Connection, RequestView};
+use crate::tls::TlsContext;
+
+/// Limits of a server or a client.
+#[derive(Clone, Debug)]
+pub struct ServerConfig {
+    /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
+    /// MiB, upstream's limit.
+    pub max_frame: usize,
+    /// Limit of open connections; further ones are closed at once. Default: 10,000.
+    pub max_connections: usize,
+    /// A connection is closed if no byte was transferred for this long, or if a frame is still
+    /// incomplete after this time. Default: 120 s, as upstream.
+    pub idle: Duration,
+    /// Limit of one server's memory for incomplete long frames. A connection that needs more is
+    /// closed. Default: 256 MiB, which is enough for sixteen of the longest frames.
+    pub max_incomplete: usize,
+    /// If there is more unsent output, the task stops reading from the connection. Default: 1 MiB.
+    pub outbox_limit: usize,
+    /// If there is more unsent output, the connection is closed. Default: 64 MiB.
+    pub outbox_hard_limit: usize,
+    /// How long queued output is still written after a shutdown was requested. Default: 1 s.
+    pub linger: Duration,
+    /// Certificates, if connections with TLS are accepted. Default: none.
+    pub tls: Option<Arc<TlsContext>>,
+}
+
+impl Default for ServerConfig {
+    fn default() -> Self {
+        Self {
+            max_frame: MAX_FRAME,
+            max_connections: 10_000,
+            idle: Duration::from_secs(120),
+            max_incomplete: 256 * 1024 * 1024,
+            outbox_limit: 1024 * 1024,
+            outbox_hard_limit: 64 * 1024 * 1024,
+            linger: Duration::from_secs(1),
+            tls: None,
+        }
+    }
+}
+
+/// Handles the requests of a server. All calls for one connection come from its own task, in order.
+pub trait RemotingService: Send + Sync + 'static {
+    /// State of a connection, owned by its task.
+    type ConnectionState: Default + Send;
+
+    fn opened(&self, _connection: &Arc<Connection>) {}
+
+    /// Handles one request. (Responses complete [`Connection::invoke`] instead.) The encoded
+    /// response is appended to `out`, or sent later with [`Connection::send`]. This must be short
+    /// and must not block. For oneway requests the output is dropped.
+    fn request(
+        &self,
+        connection: &Arc<Connection>,
+        local: &mut Self::ConnectionState,
+        request: RequestView<'_>,
+        out: &mut BytesMut,
+    );
+
+    /// Called once after the last complete frame of a read, for work that concerns all of them.
+    fn batch_end(
+        &self,
+        _connection: &Arc<Connection>,
+        _local: &mut Self::ConnectionState,
+        _out: &mut BytesMut,
+    ) {
+    }
+
+    fn closed(&self, _connection: &Arc<Connection>, _local: &mut Self::ConnectionState) {}
+}

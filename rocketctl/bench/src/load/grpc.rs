@@ -1,0 +1,401 @@
+//! Load from clients that speak gRPC (5.x). Each connection is a client of its own. It does not use
+//! TLS, so the broker's cost is that of its own work.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use grpc::code;
+use grpc::message::{
+    AckMessageEntry, AckMessageRequest, AckMessageResponse, Broker, FilterExpression, Message,
+    MessageQueue, Publishing, ReceiveMessageRequest, ReceiveMessageResponse, Resource,
+    SendMessageRequest, SendMessageResponse, Settings, Status, Subscription, SubscriptionEntry,
+    SystemProperties, TelemetryCommand, client_type,
+};
+use h2::client::SendRequest;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+use crate::load::{DRAIN, LoadReport, LoadStats, Workload, WorkloadKind, cpu_of, report};
+use crate::process;
+
+/// Bytes that the broker may send before they are read. It is large, so that the broker never waits
+/// for the generator.
+const WINDOW: u32 = 16 << 20;
+/// Length of the part in front of each message: whether it is compressed, and its length.
+const PREFIX: usize = 5;
+/// Upstream's proxy refuses a receive that may not wait for some seconds.
+const POLL: Duration = Duration::from_secs(10);
+const INVISIBLE: Duration = Duration::from_mins(1);
+
+/// What all tasks share.
+struct SharedLoadState {
+    tally: Mutex<LoadStats>,
+    stopped: AtomicBool,
+}
+
+/// What a client does.
+#[derive(Clone, Copy)]
+enum GrpcOperation {
+    Send { body_size: usize },
+    Receive { count: u32 },
+}
+
+pub(crate) fn run(load: &Workload, at: SocketAddr) -> Result<LoadReport> {
+    let call = match load.kind {
+        WorkloadKind::Send { body_size } => GrpcOperation::Send { body_size },
+        WorkloadKind::Pop {
+            count,
+            acknowledge: true,
+        } => GrpcOperation::Receive { count },
+        _ => bail!("the clients for gRPC only send, or pop and acknowledge"),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let shared = Arc::new(SharedLoadState {
+            tally: Mutex::new(LoadStats::new()?),
+            stopped: AtomicBool::new(false),
+        });
+        let mut tasks = JoinSet::new();
+        for n in 0..load.connections {
+            let client =
+                GrpcClient::connect(at, format!("bench@{}@{n}", std::process::id())).await?;
+            client.start(load, call).await.context("the settings")?;
+            for slot in 0..load.window {
+                let caller = GrpcWorker {
+                    client: client.clone(),
+                    topic: load.topic.clone(),
+                    group: load.group.clone(),
+                    first: (n * load.window + slot) as u64,
+                    step: (load.connections * load.window) as u64,
+                };
+                tasks.spawn(caller.run(call, Arc::clone(&shared)));
+            }
+        }
+        tokio::time::sleep(load.warmup).await;
+        let own = std::process::id();
+        let (own_cpu, broker_cpu) = (process::cpu_seconds(own)?, cpu_of(&load.broker_pids)?);
+        *shared.tally.lock() = LoadStats::new()?;
+        let from = Instant::now();
+        tokio::time::sleep(load.duration).await;
+        let elapsed = from.elapsed();
+        let own_cpu = process::cpu_seconds(own)? - own_cpu;
+        let broker_cpu = cpu_of(&load.broker_pids)?
+            .zip(broker_cpu)
+            .map(|(after, before)| after - before);
+        let tally = std::mem::replace(&mut *shared.tally.lock(), LoadStats::new()?);
+        shared.stopped.store(true, Ordering::Relaxed);
+        let ended = async {
+            while let Some(ended) = tasks.join_next().await {
+                ended??;
+            }
+            Ok::<_, anyhow::Error>(())
+        };
+        // A poll may still wait.
+        if let Ok(ended) = tokio::time::timeout(DRAIN, ended).await {
+            ended?;
+        }
+        Ok(report(load, elapsed, own_cpu, broker_cpu, &tally))
+    })
+}
+
+/// One request in flight.
+struct GrpcWorker {
+    client: GrpcClient,
+    topic: String,
+    group: String,
+    /// The numbers of its messages.
+    first: u64,
+    step: u64,
+}
+
+impl GrpcWorker {
+    async fn run(self, call: GrpcOperation, shared: Arc<SharedLoadState>) -> Result<()> {
+        let body = match call {
+            GrpcOperation::Send { body_size } => Bytes::from(vec![b'x'; body_size]),
+            GrpcOperation::Receive { .. } => Bytes::new(),
+        };
+        let mut number = self.first;
+        while !shared.stopped.load(Ordering::Relaxed) {
+            let began = Instant::now();
+            let done = match call {
+                GrpcOperation::Send { .. } => self.send(number, &body).await,
+                GrpcOperation::Receive { count } => self.receive(count).await,
+            };
+            number += self.step;
+            // Without its connection, a client would fail again and again without a pause.
+            if let Err(error) = &done
+                && error.is::<h2::Error>()
+            {
+                return done.map(|_| ());
+            }
+            let took = began.elapsed().as_micros() as u64;
+            shared
+                .tally
+                .lock()
+                .add(done.map_err(|e| e.to_string()), took);
+        }
+        Ok(())
+    }
+
+    async fn send(&self, number: u64, body: &Bytes) -> Result<u64> {
+        let message = Message {
+            topic: Some(Resource::named(&self.topic)),
+            system_properties: Some(SystemProperties {
+                tag: Some("TagA".into()),
+                message_id: format!("01{number:032X}"),
+                body_encoding: 1,
+                message_type: 1,
+                born_host: "bench".into(),
+                ..SystemProperties::default()
+            }),
+            body: body.clone(),
+            ..Message::default()
+        };
+        let request = SendMessageRequest {
+            messages: vec![message],
+        };
+        let responses: Vec<SendMessageResponse> = self.client.call("SendMessage", &request).await?;
+        let response = responses.first().context("no answer")?;
+        checked(response.status.as_ref())?;
+        Ok(1)
+    }
+
+    /// Receives messages and acknowledges them together.
+    async fn receive(&self, count: u32) -> Result<u64> {
+        let request = ReceiveMessageRequest {
+            group: Some(Resource::named(&self.group)),
+            message_queue: Some(MessageQueue {
+                topic: Some(Resource::named(&self.topic)),
+                id: -1,
+                broker: Some(Broker {
+                    name: "bench".into(),
+                    ..Broker::default()
+                }),
+                ..MessageQueue::default()
+            }),
+            filter_expression: Some(all()),
+            batch_size: i32::try_from(count)?,
+            invisible_duration: Some(INVISIBLE.into()),
+            long_polling_timeout: Some(POLL.into()),
+            ..ReceiveMessageRequest::default()
+        };
+        let responses: Vec<ReceiveMessageResponse> =
+            self.client.call("ReceiveMessage", &request).await?;
+        if let Some(status) = responses
+            .iter()
+            .find_map(|response| response.status.as_ref())
+        {
+            checked(Some(status))?;
+        }
+        let entries = responses.into_iter().filter_map(|response| {
+            let system = response.message?.system_properties?;
+            Some(AckMessageEntry {
+                message_id: system.message_id,
+                receipt_handle: system.receipt_handle?,
+                lite_topic: None,
+            })
+        });
+        let request = AckMessageRequest {
+            group: Some(Resource::named(&self.group)),
+            topic: Some(Resource::named(&self.topic)),
+            entries: entries.collect(),
+        };
+        let responses: Vec<AckMessageResponse> = self.client.call("AckMessage", &request).await?;
+        checked(
+            responses
+                .first()
+                .and_then(|response| response.status.as_ref()),
+        )?;
+        Ok(request.entries.len() as u64)
+    }
+}
+
+fn all() -> FilterExpression {
+    FilterExpression {
+        kind: 1,
+        expression: "*".into(),
+    }
+}
+
+fn checked(status: Option<&Status>) -> Result<()> {
+    let status = status.context("an answer without a status")?;
+    ensure!(
+        status.code == code::OK,
+        "{}: {}",
+        status.code,
+        status.message
+    );
+    Ok(())
+}
+
+/// A connection with one client.
+#[derive(Clone)]
+struct GrpcClient {
+    requests: SendRequest<Bytes>,
+    id: Arc<str>,
+}
+
+impl GrpcClient {
+    async fn connect(at: SocketAddr, id: String) -> Result<Self> {
+        let stream = TcpStream::connect(at)
+            .await
+            .with_context(|| format!("connecting to {at}"))?;
+        stream.set_nodelay(true)?;
+        let (requests, connection) = h2::client::Builder::new()
+            .initial_window_size(WINDOW)
+            .initial_connection_window_size(WINDOW)
+            .handshake(stream)
+            .await?;
+        tokio::spawn(connection);
+        Ok(Self {
+            requests,
+            id: id.into(),
+        })
+    }
+
+    fn request(&self, method: &str) -> Result<http::Request<()>> {
+        let uri = format!("http://bench/apache.rocketmq.v2.MessagingService/{method}");
+        let request = http::Request::post(uri)
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .header("grpc-timeout", "30S")
+            .header("x-mq-client-id", &*self.id)
+            .header("x-mq-language", "JAVA")
+            .header("x-mq-client-version", "5.2.2");
+        Ok(request.body(())?)
+    }
+
+    async fn call<Q: prost::Message, A: prost::Message + Default>(
+        &self,
+        method: &str,
+        message: &Q,
+    ) -> Result<Vec<A>> {
+        let mut requests = self.requests.clone().ready().await?;
+        let (response, mut sending) = requests.send_request(self.request(method)?, false)?;
+        sending.send_data(with_prefix(message)?, true)?;
+        let response = response.await?;
+        let refused = failure_reason(response.headers());
+        let mut body = response.into_body();
+        let (mut bytes, mut responses) = (BytesMut::new(), Vec::new());
+        while let Some(part) = body.data().await {
+            let part = part?;
+            body.flow_control().release_capacity(part.len())?;
+            bytes.extend_from_slice(&part);
+            while let Some(response) = take(&mut bytes)? {
+                responses.push(response);
+            }
+        }
+        let trailers = body.trailers().await?;
+        let refused = refused.or_else(|| failure_reason(trailers.as_ref()?));
+        match refused {
+            Some(refused) => bail!("{method}: {refused}"),
+            None => Ok(responses),
+        }
+    }
+
+    /// Reports the settings, and leaves the stream for commands open. Upstream's proxy wants this
+    /// before anything else.
+    async fn start(&self, load: &Workload, call: GrpcOperation) -> Result<()> {
+        let topic = || Some(Resource::named(&load.topic));
+        let settings = match call {
+            GrpcOperation::Send { .. } => Settings {
+                client_type: Some(client_type::PRODUCER),
+                publishing: Some(Publishing {
+                    topics: topic().into_iter().collect(),
+                    ..Publishing::default()
+                }),
+                ..Settings::default()
+            },
+            GrpcOperation::Receive { .. } => Settings {
+                client_type: Some(client_type::SIMPLE_CONSUMER),
+                subscription: Some(Subscription {
+                    group: Some(Resource::named(&load.group)),
+                    subscriptions: vec![SubscriptionEntry {
+                        topic: topic(),
+                        expression: Some(all()),
+                    }],
+                    long_polling_timeout: Some(POLL.into()),
+                    ..Subscription::default()
+                }),
+                ..Settings::default()
+            },
+        };
+        let report = TelemetryCommand {
+            settings: Some(settings),
+            ..TelemetryCommand::default()
+        };
+        let mut requests = self.requests.clone().ready().await?;
+        let (response, mut sending) = requests.send_request(self.request("Telemetry")?, false)?;
+        sending.send_data(with_prefix(&report)?, false)?;
+        let response = response.await?;
+        if let Some(refused) = failure_reason(response.headers()) {
+            bail!("{refused}");
+        }
+        let mut body = response.into_body();
+        let first = body.data().await.context("no answer")??;
+        body.flow_control().release_capacity(first.len())?;
+        tokio::spawn(async move {
+            while let Some(Ok(part)) = body.data().await {
+                let _ = body.flow_control().release_capacity(part.len());
+            }
+            drop(sending);
+        });
+        Ok(())
+    }
+}
+
+/// Why a call has failed, if it has.
+fn failure_reason(headers: &http::HeaderMap) -> Option<String> {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let code = text("grpc-status").filter(|code| *code != "0")?;
+    Some(format!(
+        "status {code}: {}",
+        text("grpc-message").unwrap_or_default()
+    ))
+}
+
+fn with_prefix(message: &impl prost::Message) -> Result<Bytes> {
+    let length = message.encoded_len();
+    let mut bytes = BytesMut::with_capacity(PREFIX + length);
+    bytes.put_u8(0);
+    bytes.put_u32(u32::try_from(length)?);
+    message.encode(&mut bytes)?;
+    Ok(bytes.freeze())
+}
+
+/// Takes one message off the beginning, if it is complete.
+fn take<A: prost::Message + Default>(bytes: &mut BytesMut) -> Result<Option<A>> {
+    let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX>() else {
+        return Ok(None);
+    };
+    ensure!(*compressed == 0, "the answer is compressed");
+    let length = u32::from_be_bytes(*length) as usize;
+    if bytes.len() < PREFIX + length {
+        return Ok(None);
+    }
+    bytes.advance(PREFIX);
+    Ok(Some(A::decode(bytes.split_to(length))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_taken_when_it_is_whole() {
+        let status = Status::new(code::OK, "fine");
+        let written = with_prefix(&status).unwrap();
+        let mut bytes = BytesMut::from(&written[..written.len() - 1]);
+        assert_eq!(take::<Status>(&mut bytes).unwrap(), None);
+        bytes.put_u8(written[written.len() - 1]);
+        assert_eq!(take(&mut bytes).unwrap(), Some(status));
+        assert!(bytes.is_empty());
+    }
+}
