@@ -72,8 +72,8 @@ spec:
                 type: string
               queues:
                 description: |-
-                  Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller, consumers still read the
-                  other queues until their messages have expired.
+                  Number of queues in each broker group. Default: 8 for a new topic. If it becomes smaller,
+                  consumers still read the other queues until their messages have expired.
                 format: int32
                 maximum: 65536.0
                 minimum: 1.0
@@ -149,15 +149,15 @@ spec:
                 description: The name in RocketMQ.
                 type: string
               observedGeneration:
-                description: >-
-                  The generation of the spec to which this status belongs; -1 until the operator
-                  has looked at it.
+                description: |-
+                  The generation of the spec to which this status belongs; -1 until the operator has looked at
+                  it.
                 format: int64
                 type: integer
               whenDeleted:
-                description: >-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in
-                  effect when it is here.
+                description: |-
+                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
+                  is here.
                 enum:
                 - Retain
                 - Delete

@@ -44,16 +44,16 @@ spec:
             description: A user of a RocketCluster.
             properties:
               cluster:
-                description: >-
-                  The RocketCluster, in the same namespace. It needs
-                  spec.security.authentication. Cannot be changed.
+                description: |-
+                  The RocketCluster, in the same namespace. It needs spec.security.authentication. Cannot be
+                  changed.
                 maxLength: 41
                 minLength: 1
                 type: string
               consume:
-                description: >-
-                  Topics that the user may consume, with a consumer group of consumerGroups.
-                  Names may end with *.
+                description: |-
+                  Topics that the user may consume, with a consumer group of consumerGroups. Names may end
+                  with *.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -71,9 +71,9 @@ spec:
                 maxItems: 256
                 type: array
               permissions:
-                description: >-
-                  Other permissions, one for each resource. It replaces what the lists above say
-                  about this resource.
+                description: |-
+                  Other permissions, one for each resource. It replaces what the lists above say about this
+                  resource.
                 items:
                   description: A permission of a user.
                   properties:
@@ -102,9 +102,9 @@ spec:
                       - Deny
                       type: string
                     resource:
-                      description: >-
-                        Topic:name, Group:name or Cluster:name, with * at the end for all names that
-                        begin like this; or * for everything.
+                      description: |-
+                        Topic:name, Group:name or Cluster:name, with * at the end for all names that begin like
+                        this; or * for everything.
                       maxLength: 262
                       minLength: 1
                       pattern: ^([*]|(Topic|Group|Cluster):[%|a-zA-Z0-9_-]*[*]?)$
@@ -127,9 +127,9 @@ spec:
                 - resource
                 x-kubernetes-list-type: map
               publish:
-                description: >-
-                  Topics to which the user may send. A name may end with *, for all topics that
-                  begin like this.
+                description: |-
+                  Topics to which the user may send. A name may end with *, for all topics that begin like
+                  this.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -138,7 +138,9 @@ spec:
                 maxItems: 256
                 type: array
               secretName:
-                description: "The Secret with username and password. If it exists, its password is used. Default: NAME-rocketmq-user."
+                description: |-
+                  The Secret with username and password. If it exists, its password is used. Default:
+                  NAME-rocketmq-user.
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -202,15 +204,15 @@ spec:
                 description: The name in RocketMQ.
                 type: string
               observedGeneration:
-                description: >-
-                  The generation of the spec to which this status belongs; -1 until the operator
-                  has looked at it.
+                description: |-
+                  The generation of the spec to which this status belongs; -1 until the operator has looked at
+                  it.
                 format: int64
                 type: integer
               whenDeleted:
-                description: >-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in
-                  effect when it is here.
+                description: |-
+                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
+                  is here.
                 enum:
                 - Retain
                 - Delete

@@ -52,7 +52,9 @@ spec:
                 minLength: 1
                 type: string
               keep:
-                description: "How long the backup is kept, for example 30d. Then the operator deletes this object. Default: for ever."
+                description: |-
+                  How long the backup is kept, for example 30d. Then the operator deletes this object.
+                  Default: for ever.
                 maxLength: 5
                 pattern: ^[1-9][0-9]*[smhd]$
                 type: string
@@ -96,9 +98,9 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: >-
-                  The condition Ready, which is true when the backup is complete. Otherwise it
-                  says what is missing.
+                description: |-
+                  The condition Ready, which is true when the backup is complete. Otherwise it says what is
+                  missing.
                 items:
                   properties:
                     lastTransitionTime:
@@ -131,9 +133,9 @@ spec:
                 format: date-time
                 type: string
               observedGeneration:
-                description: >-
-                  The generation of the spec to which this status belongs; -1 until the operator
-                  has looked at it.
+                description: |-
+                  The generation of the spec to which this status belongs; -1 until the operator has looked at
+                  it.
                 format: int64
                 type: integer
               phase:

@@ -71,15 +71,17 @@ spec:
                     maxProperties: 64
                     type: object
                   firstPort:
-                    description: >-
-                      The first port that clients use. It belongs to the name servers, and each
-                      broker group has the next 27.
+                    description: |-
+                      The first port that clients use. It belongs to the name servers, and each broker group has
+                      the next 27.
                     format: int32
                     maximum: 65500.0
                     minimum: 1.0
                     type: integer
                   host:
-                    description: "A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of each pod."
+                    description: |-
+                      A name or IP that leads to all nodes, or to your proxy. Default for NodePort: the node of
+                      each pod.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-zA-Z0-9.:-]+$
@@ -98,9 +100,10 @@ spec:
                     type: array
                   type:
                     description: |-
-                      NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name servers one together.
-                      HostPort: through the standard ports of the nodes on which the pods run. ClusterIP: through the addresses of the
-                      Services, if your network routes them, or through a proxy of yours, if host is set.
+                      NodePort: through ports of the nodes. LoadBalancer: each broker gets one, and the name
+                      servers one together. HostPort: through the standard ports of the nodes on which the pods
+                      run. ClusterIP: through the addresses of the Services, if your network routes them, or
+                      through a proxy of yours, if host is set.
                     enum:
                     - NodePort
                     - LoadBalancer
@@ -137,9 +140,9 @@ spec:
                     properties:
                       every:
                         default: 30s
-                        description: >-
-                          Time between two backups, for example 30s or 5m. The newest messages are not
-                          saved for about this long.
+                        description: |-
+                          Time between two backups, for example 30s or 5m. The newest messages are not saved for about
+                          this long.
                         maxLength: 8
                         pattern: ^[1-9][0-9]*[smhd]$
                         type: string
@@ -149,9 +152,9 @@ spec:
                         pattern: ^[1-9][0-9]*[smhd]$
                         type: string
                       resources:
-                        description: >-
-                          Resource requests and limits of the sidecar. It needs up to 256 MiB of memory
-                          while it saves large logs.
+                        description: |-
+                          Resource requests and limits of the sidecar. It needs up to 256 MiB of memory while it saves
+                          large logs.
                         properties:
                           claims:
                             items:
@@ -175,8 +178,8 @@ spec:
                         type: object
                       secretName:
                         description: |-
-                          A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION,
-                          AWS_ENDPOINT_URL. Default: the role of the pods' service account.
+                          A Secret whose keys are environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+                          AWS_REGION, AWS_ENDPOINT_URL. Default: the role of the pods' service account.
                         maxLength: 253
                         minLength: 1
                         type: string
@@ -196,9 +199,9 @@ spec:
                     maxProperties: 256
                     type: object
                   fenced:
-                    description: >-
-                      Pods of brokers that take no new messages, for example because of a bad disk.
-                      Consumers still read from them.
+                    description: |-
+                      Pods of brokers that take no new messages, for example because of a bad disk. Consumers
+                      still read from them.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -207,15 +210,18 @@ spec:
                     type: array
                   groups:
                     description: |-
-                      Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The operator writes the
-                      default here, because autoscalers read it. It then stays when the mode changes.
+                      Number of broker groups (broker names). Default: 1 in single-master and dledger, else 2. The
+                      operator writes the default here, because autoscalers read it. It then stays when the mode
+                      changes.
                     format: int32
                     maximum: 999.0
                     minimum: 1.0
                     type: integer
                   namePrefix:
                     default: broker
-                    description: "Prefix of the broker names: the brokers of group N are named `<namePrefix>-N`. Cannot be changed."
+                    description: |-
+                      Prefix of the broker names: the brokers of group N are named `<namePrefix>-N`. Cannot be
+                      changed.
                     maxLength: 100
                     minLength: 1
                     pattern: ^[%|a-zA-Z0-9_-]+$
@@ -621,17 +627,17 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the default): only if there
-                          are not enough nodes. Required: never; a pod without a node of its own waits. A change restarts the pods one by
-                          one.
+                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
+                          default): only if there are not enough nodes. Required: never; a pod without a node of its
+                          own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and names that begin with
-                          ROCKETMQ_ belong to the operator.
+                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
+                          names that begin with ROCKETMQ_ belong to the operator.
                         items:
                           properties:
                             name:
@@ -719,9 +725,9 @@ spec:
                       labels:
                         additionalProperties:
                           type: string
-                        description: >-
-                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong
-                          to the operator.
+                        description: |-
+                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the
+                          operator.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -740,8 +746,8 @@ spec:
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount the additional volumes
-                          and, by the name data, the volume with the store.
+                          Additional containers of the pods, for example for logs or a service mesh. They can mount
+                          the additional volumes and, by the name data, the volume with the store.
                         items:
                           properties:
                             args:
@@ -1450,8 +1456,8 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the operator was installed with
-                          another one, or with none, as OpenShift wants it.
+                          User and group of the processes, and group of the volume. Default: 10001, unless the
+                          operator was installed with another one, or with none, as OpenShift wants it.
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -1600,8 +1606,9 @@ spec:
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
                   rebalanceTopics:
                     description: |-
-                      Ordered topics that also use broker groups that were added later. Other ordered topics stay where they are, because with more
-                      queues a key goes to another queue, and its messages can overtake each other for a moment.
+                      Ordered topics that also use broker groups that were added later. Other ordered topics stay
+                      where they are, because with more queues a key goes to another queue, and its messages can
+                      overtake each other for a moment.
                     items:
                       maxLength: 127
                       minLength: 1
@@ -1610,8 +1617,9 @@ spec:
                     type: array
                   replicasPerGroup:
                     description: |-
-                      Number of brokers in a group: a master and its slaves, or the members of a dledger group. Default: 1 in
-                      single-master and multi-master (no other value is allowed), 2 with slaves, 3 in dledger (must be odd).
+                      Number of brokers in a group: a master and its slaves, or the members of a dledger group.
+                      Default: 1 in single-master and multi-master (no other value is allowed), 2 with slaves, 3
+                      in dledger (must be odd).
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
@@ -1643,7 +1651,9 @@ spec:
                     description: The backup with which a new cluster begins. Existing data is never replaced.
                     properties:
                       at:
-                        description: "Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest backup."
+                        description: |-
+                          Restore the state of this time, for example 2026-01-31T12:00:00Z. Default: the newest
+                          backup.
                         maxLength: 35
                         pattern: >-
                           ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,9})?(Z|[+-][0-9]{2}:[0-9]{2})$
@@ -1687,9 +1697,9 @@ spec:
                     description: How broker groups are removed when their number becomes smaller.
                     properties:
                       ignoredConsumerGroups:
-                        description: >-
-                          Consumer groups that will not come back. What they have not read on the removed
-                          brokers is lost to them.
+                        description: |-
+                          Consumer groups that will not come back. What they have not read on the removed brokers is
+                          lost to them.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1697,9 +1707,9 @@ spec:
                         maxItems: 256
                         type: array
                       ignoredTopics:
-                        description: >-
-                          Topics that no consumer group reads, for example dead-letter topics
-                          (%DLQ%orders), whose messages are not needed.
+                        description: |-
+                          Topics that no consumer group reads, for example dead-letter topics (%DLQ%orders), whose
+                          messages are not needed.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1708,9 +1718,10 @@ spec:
                         type: array
                       lostBrokerGroups:
                         description: |-
-                          Broker groups (broker-2) whose master is gone for good. They are removed without it, and consumers lose what they
-                          have not read there. The master must have been absent for five minutes. An entry no longer
-                          counts once its group has had a working master or was created again.
+                          Broker groups (broker-2) whose master is gone for good. They are removed without it, and
+                          consumers lose what they have not read there. The master must have been absent for five
+                          minutes. An entry no longer counts once its group has had a working master or was created
+                          again.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1727,8 +1738,8 @@ spec:
                     properties:
                       size:
                         description: |-
-                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a size that the storage class
-                          refuses may be lowered again.
+                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a
+                          size that the storage class refuses may be lowered again.
                         maxLength: 24
                         minLength: 1
                         pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
@@ -1769,22 +1780,28 @@ spec:
                 - message: "spec.broker.restore is for a new cluster, because existing data is never replaced: create another RocketCluster"
                   rule: "!has(self.restore) || has(oldSelf.restore)"
               clusterName:
-                description: "The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be changed."
+                description: |-
+                  The name of the cluster in RocketMQ (brokerClusterName). Default: metadata.name. Cannot be
+                  changed.
                 maxLength: 127
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
               console:
-                description: "Web pages that show the cluster; `console: {}` is enough. Default: none. They have no sign-in: whoever reaches them can read all messages."
+                description: |-
+                  Web pages that show the cluster; `console: {}` is enough. Default: none. They have no
+                  sign-in: whoever reaches them can read all messages.
                 properties:
                   allowChanges:
                     default: false
-                    description: >-
-                      Lets the pages change the cluster, for example create topics and reset offsets.
-                      By default they only show it.
+                    description: |-
+                      Lets the pages change the cluster, for example create topics and reset offsets. By default
+                      they only show it.
                     type: boolean
                   ingress:
-                    description: "An Ingress, through which browsers outside of the Kubernetes cluster reach the console. Default: none."
+                    description: |-
+                      An Ingress, through which browsers outside of the Kubernetes cluster reach the console.
+                      Default: none.
                     properties:
                       annotations:
                         additionalProperties:
@@ -2229,17 +2246,17 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the default): only if there
-                          are not enough nodes. Required: never; a pod without a node of its own waits. A change restarts the pods one by
-                          one.
+                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
+                          default): only if there are not enough nodes. Required: never; a pod without a node of its
+                          own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and names that begin with
-                          ROCKETMQ_ belong to the operator.
+                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
+                          names that begin with ROCKETMQ_ belong to the operator.
                         items:
                           properties:
                             name:
@@ -2327,9 +2344,9 @@ spec:
                       labels:
                         additionalProperties:
                           type: string
-                        description: >-
-                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong
-                          to the operator.
+                        description: |-
+                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the
+                          operator.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -2348,8 +2365,8 @@ spec:
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount the additional volumes
-                          and, by the name data, the volume with the store.
+                          Additional containers of the pods, for example for logs or a service mesh. They can mount
+                          the additional volumes and, by the name data, the volume with the store.
                         items:
                           properties:
                             args:
@@ -3058,8 +3075,8 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the operator was installed with
-                          another one, or with none, as OpenShift wants it.
+                          User and group of the processes, and group of the volume. Default: 10001, unless the
+                          operator was installed with another one, or with none, as OpenShift wants it.
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -3208,13 +3225,13 @@ spec:
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
                   proxy:
                     description: |-
-                      A proxy at which people sign in, for example with OpenID Connect. The console then acts as the user of the brokers
-                      with the same name. Default: people sign in at the console itself.
+                      A proxy at which people sign in, for example with OpenID Connect. The console then acts as
+                      the user of the brokers with the same name. Default: people sign in at the console itself.
                     properties:
                       addresses:
                         description: |-
-                          Addresses and networks of the proxy, such as `10.0.0.0/8`. The header counts only from there. Default: the console's
-                          own pod, for a proxy in `pod.sidecars`.
+                          Addresses and networks of the proxy, such as `10.0.0.0/8`. The header counts only from
+                          there. Default: the console's own pod, for a proxy in `pod.sidecars`.
                         items:
                           maxLength: 50
                           minLength: 1
@@ -3222,9 +3239,9 @@ spec:
                         maxItems: 64
                         type: array
                       userHeader:
-                        description: >-
-                          The header with the name of the user, such as `X-Forwarded-User`. The proxy
-                          must remove what clients send in it.
+                        description: |-
+                          The header with the name of the user, such as `X-Forwarded-User`. The proxy must remove what
+                          clients send in it.
                         maxLength: 100
                         minLength: 1
                         pattern: ^[A-Za-z0-9-]+$
@@ -3257,18 +3274,20 @@ spec:
                     type: object
                   signIn:
                     description: |-
-                      Whether everybody has to sign in with a user of the brokers, whose permissions then decide what the pages show and
-                      change. Default: true if `security.authentication` is enforced.
+                      Whether everybody has to sign in with a user of the brokers, whose permissions then decide
+                      what the pages show and change. Default: true if `security.authentication` is enforced.
                     type: boolean
                 type: object
               hibernated:
                 default: false
-                description: >-
-                  While this is true, no pod runs. Volumes and addresses stay, whatever
-                  storage.whenScaled says.
+                description: |-
+                  While this is true, no pod runs. Volumes and addresses stay, whatever storage.whenScaled
+                  says.
                 type: boolean
               image:
-                description: "The images of name servers, brokers and console. Default: the images that the operator was installed with."
+                description: |-
+                  The images of name servers, brokers and console. Default: the images that the operator was
+                  installed with.
                 properties:
                   pullPolicy:
                     description: When nodes pull the images.
@@ -3295,14 +3314,15 @@ spec:
                 additionalProperties:
                   type: string
                 description: |-
-                  Additional labels of all objects of the cluster, for example for costs or backups. A change restarts the pods one by
-                  one. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the operator.
+                  Additional labels of all objects of the cluster, for example for costs or backups. A change
+                  restarts the pods one by one. Those under app.kubernetes.io/ and rocketcluster.io/ belong to
+                  the operator.
                 maxProperties: 64
                 type: object
               mode:
-                description: >-
-                  How the brokers work together. The numbers in a mode's name are its default
-                  size, not a limit.
+                description: |-
+                  How the brokers work together. The numbers in a mode's name are its default size, not a
+                  limit.
                 enum:
                 - single-master
                 - multi-master
@@ -3729,17 +3749,17 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the default): only if there
-                          are not enough nodes. Required: never; a pod without a node of its own waits. A change restarts the pods one by
-                          one.
+                          Whether the brokers of a group, and the name servers, may share a node. Preferred (the
+                          default): only if there are not enough nodes. Required: never; a pod without a node of its
+                          own waits. A change restarts the pods one by one.
                         enum:
                         - Preferred
                         - Required
                         type: string
                       env:
                         description: |-
-                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and names that begin with
-                          ROCKETMQ_ belong to the operator.
+                          Additional environment variables. In name servers and brokers, POD_NAME, NAMESRV_ADDR and
+                          names that begin with ROCKETMQ_ belong to the operator.
                         items:
                           properties:
                             name:
@@ -3827,9 +3847,9 @@ spec:
                       labels:
                         additionalProperties:
                           type: string
-                        description: >-
-                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong
-                          to the operator.
+                        description: |-
+                          Additional labels. Those under app.kubernetes.io/ and rocketcluster.io/ belong to the
+                          operator.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -3848,8 +3868,8 @@ spec:
                         type: string
                       sidecars:
                         description: |-
-                          Additional containers of the pods, for example for logs or a service mesh. They can mount the additional volumes
-                          and, by the name data, the volume with the store.
+                          Additional containers of the pods, for example for logs or a service mesh. They can mount
+                          the additional volumes and, by the name data, the volume with the store.
                         items:
                           properties:
                             args:
@@ -4558,8 +4578,8 @@ spec:
                         type: array
                       userId:
                         description: |-
-                          User and group of the processes, and group of the volume. Default: 10001, unless the operator was installed with
-                          another one, or with none, as OpenShift wants it.
+                          User and group of the processes, and group of the volume. Default: 10001, unless the
+                          operator was installed with another one, or with none, as OpenShift wants it.
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -4707,7 +4727,9 @@ spec:
                     - message: "affinity replaces antiAffinity: set only one of them"
                       rule: "!has(self.affinity) || !has(self.antiAffinity) || self.antiAffinity == 'Preferred'"
                   replicas:
-                    description: "Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a change."
+                    description: |-
+                      Number of name servers. Default: 1 in single-master, else 2. Brokers need no restart after a
+                      change.
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
@@ -4744,8 +4766,8 @@ spec:
                     properties:
                       size:
                         description: |-
-                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a size that the storage class
-                          refuses may be lowered again.
+                          Size, as in Kubernetes (20Gi). Volumes grow while the pods run. They cannot shrink, but a
+                          size that the storage class refuses may be lowered again.
                         maxLength: 24
                         minLength: 1
                         pattern: ^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$
@@ -4864,22 +4886,22 @@ spec:
                 properties:
                   authentication:
                     description: |-
-                      Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has the first user, who may do
-                      everything. Default: everybody may do everything.
+                      Users and permissions; `authentication: {}` is enough. The Secret NAME-rocketmq-admin has
+                      the first user, who may do everything. Default: everybody may do everything.
                     properties:
                       brokersPassword:
                         default: 1
                         description: |-
-                          With another number, the brokers get a new password for their requests to each other. Clients notice nothing. Take one
-                          that you have not used yet.
+                          With another number, the brokers get a new password for their requests to each other.
+                          Clients notice nothing. Take one that you have not used yet.
                         format: int32
                         minimum: 1.0
                         type: integer
                       mode:
                         default: Enforcing
                         description: |-
-                          Enforcing (the default): brokers refuse requests without a user or without the permission. Permissive: users exist,
-                          and nothing is refused yet.
+                          Enforcing (the default): brokers refuse requests without a user or without the permission.
+                          Permissive: users exist, and nothing is refused yet.
                         enum:
                         - Permissive
                         - Enforcing
@@ -4887,28 +4909,28 @@ spec:
                     type: object
                   tls:
                     description: |-
-                      TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept TLS, with certificates that
-                      nobody can check.
+                      TLS for clients and between the servers; `tls: {}` is enough. Default: servers also accept
+                      TLS, with certificates that nobody can check.
                     properties:
                       mode:
                         default: Permissive
                         description: |-
-                          Permissive (the default): clients may connect with and without TLS. Enforcing: only with TLS. The servers check each
-                          other's certificates in both.
+                          Permissive (the default): clients may connect with and without TLS. Enforcing: only with
+                          TLS. The servers check each other's certificates in both.
                         enum:
                         - Permissive
                         - Enforcing
                         type: string
                       requireClientCertificates:
                         default: false
-                        description: >-
-                          Whether clients also need a certificate of the same authority. This takes
-                          effect with mode Enforcing.
+                        description: |-
+                          Whether clients also need a certificate of the same authority. This takes effect with mode
+                          Enforcing.
                         type: boolean
                       secretName:
                         description: |-
-                          A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator makes certificates with an
-                          authority of its own, in the Secret NAME-rocketmq-tls.
+                          A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Default: the operator
+                          makes certificates with an authority of its own, in the Secret NAME-rocketmq-tls.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
@@ -4919,8 +4941,8 @@ spec:
                 default:
                   policy: Automatic
                 description: |-
-                  When this cluster takes over what a new version of the operator changes: pod settings and default images.
-                  Changes of this spec are carried out at once.
+                  When this cluster takes over what a new version of the operator changes: pod settings and
+                  default images. Changes of this spec are carried out at once.
                 properties:
                   maintenanceWindows:
                     description: "Automatic updates begin only in these windows. Default: at any time."
@@ -4969,8 +4991,8 @@ spec:
                   policy:
                     default: Automatic
                     description: |-
-                      Automatic (the default): one cluster after the other, in the order of namespace and name. Manual: only when the
-                      annotation rocketcluster.io/update-to has the version.
+                      Automatic (the default): one cluster after the other, in the order of namespace and name.
+                      Manual: only when the annotation rocketcluster.io/update-to has the version.
                     enum:
                     - Automatic
                     - Manual
@@ -5065,9 +5087,9 @@ spec:
                       description: Whether the broker follows its master and has caught up.
                       type: boolean
                     lagBytes:
-                      description: >-
-                        How many bytes the broker is behind its master. On a busy cluster the number
-                        can be some seconds old.
+                      description: |-
+                        How many bytes the broker is behind its master. On a busy cluster the number can be some
+                        seconds old.
                       format: int64
                       type: integer
                     name:
@@ -5108,8 +5130,8 @@ spec:
               conditions:
                 default: []
                 description: |-
-                  Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true, Reconciling,
-                  Stalled and SecurityWarning.
+                  Conditions: Ready, Progressing, Degraded, UpdatePending; and while they are true,
+                  Reconciling, Stalled and SecurityWarning.
                 items:
                   properties:
                     lastTransitionTime:
@@ -5164,9 +5186,9 @@ spec:
                     description: "`name:port`."
                     type: string
                   externalAddress:
-                    description: >-
-                      The same for clients outside of the Kubernetes cluster. Several addresses are
-                      separated by `;`.
+                    description: |-
+                      The same for clients outside of the Kubernetes cluster. Several addresses are separated by
+                      `;`.
                     type: string
                 required:
                 - address
@@ -5217,9 +5239,9 @@ spec:
                 - replicas
                 type: object
               observedGeneration:
-                description: >-
-                  The generation of the spec to which this status belongs; -1 until the operator
-                  has looked at it.
+                description: |-
+                  The generation of the spec to which this status belongs; -1 until the operator has looked at
+                  it.
                 format: int64
                 type: integer
               operatorVersion:
@@ -5227,8 +5249,8 @@ spec:
                 type: string
               overrides:
                 description: |-
-                  What users have asked for that differs from normal operation: a paused or hibernated cluster, fenced brokers, and
-                  annotations of pods.
+                  What users have asked for that differs from normal operation: a paused or hibernated
+                  cluster, fenced brokers, and annotations of pods.
                 items:
                   type: string
                 type: array
@@ -5240,8 +5262,8 @@ spec:
                 type: string
               restored:
                 description: |-
-                  Whether all brokers have run since the cluster began with a backup. From then on, an empty volume is never filled
-                  from it.
+                  Whether all brokers have run since the cluster began with a backup. From then on, an empty
+                  volume is never filled from it.
                 type: boolean
               scaleIn:
                 description: The removal of a broker group, while one goes on.
@@ -5281,17 +5303,18 @@ spec:
                 type: string
               version:
                 description: |-
-                  The oldest version of the operator whose pod settings and default images the cluster still has. While it differs
-                  from operatorVersion, the condition UpdatePending says what the update waits for.
+                  The oldest version of the operator whose pod settings and default images the cluster still
+                  has. While it differs from operatorVersion, the condition UpdatePending says what the update
+                  waits for.
                 type: string
               waiting:
                 description: >-
                   What the cluster is waiting for, with the start of each wait; at most a hundred
                   rows.
                 items:
-                  description: >-
-                    Something that the cluster is waiting for. If it takes longer than five
-                    minutes, the condition Degraded reports it.
+                  description: |-
+                    Something that the cluster is waiting for. If it takes longer than five minutes, the condition
+                    Degraded reports it.
                   properties:
                     for:
                       description: The pod or the step that is waited for.

@@ -59,7 +59,9 @@ spec:
                 pattern: ^[%|a-zA-Z0-9_-]+$
                 type: string
               maxRetries:
-                description: "After so many repetitions a message that fails goes to the dead-letter topic. Default: 16 for a new group."
+                description: |-
+                  After so many repetitions a message that fails goes to the dead-letter topic. Default: 16
+                  for a new group.
                 format: int32
                 maximum: 1000000.0
                 minimum: 0.0
@@ -68,16 +70,18 @@ spec:
                 description: "Whether 5.x clients get the messages of a queue in order. Default: false for a new group."
                 type: boolean
               retryQueues:
-                description: "Number of queues for messages that are repeated, in each broker group. Default: 1 for a new group."
+                description: |-
+                  Number of queues for messages that are repeated, in each broker group. Default: 1 for a new
+                  group.
                 format: int32
                 maximum: 65536.0
                 minimum: 0.0
                 type: integer
               whenDeleted:
                 default: Retain
-                description: >-
-                  Whether the group, its offsets, and its messages to be repeated are kept when
-                  this object is deleted.
+                description: |-
+                  Whether the group, its offsets, and its messages to be repeated are kept when this object is
+                  deleted.
                 enum:
                 - Retain
                 - Delete
@@ -131,15 +135,15 @@ spec:
                 description: The name in RocketMQ.
                 type: string
               observedGeneration:
-                description: >-
-                  The generation of the spec to which this status belongs; -1 until the operator
-                  has looked at it.
+                description: |-
+                  The generation of the spec to which this status belongs; -1 until the operator has looked at
+                  it.
                 format: int64
                 type: integer
               whenDeleted:
-                description: >-
-                  What happens when this object is deleted. A change of spec.whenDeleted is in
-                  effect when it is here.
+                description: |-
+                  What happens when this object is deleted. A change of spec.whenDeleted is in effect when it
+                  is here.
                 enum:
                 - Retain
                 - Delete
