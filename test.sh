@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Runs every check of the project. At the end it lists what this machine could not run; with CI=true that counts as a failure.
+# Runs the project's tests, in two tiers.
 #
-#   ./test.sh                        all stages this machine can run
-#   ./test.sh lint unit disk clients e2e cost  only these
+#   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
+#   ./test.sh system    lints, a full disk, stock clients, a browser, Kubernetes, instruction counts
+#   ./test.sh STAGE...  only these: unit, lint, disk, clients, e2e, cost
 #
-# Caches (cargo's target directory, the Kubernetes binaries, client jars) are outside the repository. A run with empty caches takes longer.
-# No step depends on the machine's speed: the number of cores limits how many slow steps run at once, and a wait fails only when nothing has changed for a long time.
+# The system tier installs what it needs, and lists what this machine could not run; with CI=true
+# that is a failure. Caches (cargo's target directory, Kubernetes, clients) are outside the
+# repository. No step depends on the machine's speed.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 2
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster
@@ -13,17 +15,20 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 export ROCKETCLUSTER_CACHE=$cache
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0 # CI builds everything once, so incremental data would only fill the disk
 mkdir -p "$cache"
-stages=("$@")
-[ ${#stages[@]} -gt 0 ] || stages=(lint unit disk clients e2e cost)
-for stage in "${stages[@]}"; do
-  case $stage in lint | unit | disk | clients | e2e | cost) ;; *) echo "unknown stage: $stage (lint, unit, disk, clients, e2e, cost)" >&2; exit 2 ;; esac
+stages=()
+for stage in "${@:-unit}"; do
+  case $stage in
+    system) stages+=(lint disk clients e2e cost) ;;
+    unit | lint | disk | clients | e2e | cost) stages+=("$stage") ;;
+    *) echo "unknown stage: $stage (unit, system, lint, disk, clients, e2e, cost)" >&2; exit 2 ;;
+  esac
 done
 
 passed=() failed=() skipped=()
 step() { # step NAME COMMAND...: runs a command, notes the result, and continues
   local name=$1 began=$SECONDS; shift
   printf '\n==> %s: %s\n' "$name" "$*"
-  if "$@" 2>&1 | tee "$beside/step"; then passed+=("$name ($((SECONDS - began)) s)"); return; fi
+  if "$@" 2>&1 | tee "$beside/step"; then passed+=("$(printf '%5d s  %s' $((SECONDS - began)) "$name")"); return; fi
   printf '==> FAILED: %s\n' "$name"
   failed+=("$name"$'\n'"$(reasons "$beside/step")")
   return 1
@@ -79,8 +84,10 @@ result() { # result NAME: prints the output of a background job until it ends, a
 }
 
 triple=$(uname -m)-unknown-linux-gnu
-static() { RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"; } # static binaries, which run in an empty image
-programs() { static --profile quick -p rocketctl -p broker -p namesrv -p operator; }
+programs() { # static binaries, which run in an empty image
+  RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" --profile system \
+    -p rocketctl -p broker -p namesrv -p operator -p bench
+}
 fetched() { # fetches what the clients and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/run.sh prepare || return; fi
   if runs e2e; then tests/e2e/run.sh prepare; fi
@@ -89,16 +96,16 @@ cost() { # checks counts instead of times, because counts are the same on a busy
   if missing valgrind strace >/dev/null; then
     apt-get install -y -q valgrind strace >/dev/null || { apt-get update -q >/dev/null && apt-get install -y -q valgrind strace >/dev/null; } || return
   fi
-  static --release -p broker -p namesrv -p bench && env -u ROCKETCLUSTER_BIN "$CARGO_TARGET_DIR/$triple/release/bench" check
+  "$ROCKETCLUSTER_BIN/bench" check
 }
-ready= # whether the clients and e2e stages have what they need; checked once
+ready= # whether the clients, e2e and cost stages have what they need; checked once
 with_programs() {
   if [ -z "$ready" ]; then
     ready=yes
     step "programs" programs || ready=no
     step "what clients need" result fetched || ready=no
   fi
-  export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/quick
+  export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
   [ "$ready" = yes ]
 }
 
@@ -108,11 +115,14 @@ for stage in "${stages[@]}"; do
   if [ -n "$lack" ]; then skip "$stage" "$lack"; continue; fi
   case $stage in
     lint)
+      failed_before=${#failed[@]}
       step "format" cargo fmt --all --check
       step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
       step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
       if command -v promtool apt-get >/dev/null; then step "alert rules" tests/alerts/run.sh # one of the two is enough
-      else skip "alert rules" "no promtool on this machine"; fi ;;
+      else skip "alert rules" "no promtool on this machine"; fi
+      step "chart, scripts, workflows, licences" tests/lint.sh
+      if [ ${#failed[@]} -gt "$failed_before" ]; then echo "a lint failed: later stages are not run"; break; fi ;;
     unit)
       step "build of the tests" cargo test --workspace --locked --no-run
       # Most tests wait for something most of the time. Those that need a core take turns.
@@ -122,12 +132,12 @@ for stage in "${stages[@]}"; do
       else skip "a disk that fills up" "may not mount a small file system here (needs root, or namespaces for users)"; fi ;;
     clients) ! with_programs || step "unmodified clients" tests/clients/run.sh ;;
     e2e) ! with_programs || step "end to end on Kubernetes" tests/e2e/run.sh ;;
-    cost) step "instructions and system calls of a send" cost ;;
+    cost) ! with_programs || step "instructions and system calls of a send" cost ;;
   esac
 done
 
 printf '\n'
-for x in "${passed[@]+"${passed[@]}"}"; do echo "passed   $x"; done
+for x in "${passed[@]+"${passed[@]}"}"; do echo "passed   $x"; done | sort -k 2 -rn # slowest first
 for x in "${failed[@]+"${failed[@]}"}"; do echo "FAILED   $x"; done
 for x in "${skipped[@]+"${skipped[@]}"}"; do echo "skipped  $x"; done
 echo "${#passed[@]} passed, ${#failed[@]} failed, ${#skipped[@]} skipped"

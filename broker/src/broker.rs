@@ -166,57 +166,12 @@ impl Broker {
         let mut settings = settings;
         settings.resolve_advertised().await?;
         let tls = settings.tls()?;
-        let raw = &settings.raw;
-        if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
-            tracing::warn!(
-                "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
-            );
-        }
-        // With both, the accounts become users.
-        let acl = if raw.acl_enable && !raw.authentication_enabled {
-            Some(Arc::new(PlainAcl::open(&settings.acl_dir())?))
-        } else {
-            None
-        };
-        let migrated = if settings.raw.migrate_auth_from_v1_enabled {
-            migrated_users(&settings.acl_dir())?
-        } else {
-            Vec::new()
-        };
-        let raw = settings.raw.clone();
-        let at = |port| SocketAddr::new(settings.bind_address, port);
-        let (listener, listen_address) = bind(at(raw.listen_port))?;
-        let fast = match raw.listen_port {
-            0 => None,
-            port => Some(bind(at(port - VIP_CHANNEL_PORT_OFFSET))?.0),
-        };
-        // Without the port for clients inside, nobody could tell where the others are.
-        let outside = match raw.grpc_server_port {
-            0 => 0,
-            _ => raw.external_grpc_server_port,
-        };
-        let mut for_grpc = Vec::new();
-        for (port, is_outside) in [(raw.grpc_server_port, false), (outside, true)] {
-            if port != 0 {
-                for_grpc.push((bind(at(port))?.0, is_outside));
-            }
-        }
+        let (acl, migrated) = load_accounts(&settings, &tls)?;
+        let listeners = ClientListeners::bind(&settings)?;
+        let listen_address = listeners.address;
         let replication = ha::HaListener::bind(&settings, listen_address.port())
             .map_err(|(address, source)| StartError::Bind { address, source })?;
-        let status = Arc::new(ProbeState::default());
-        let http = match raw.http_port {
-            0 => None,
-            port => {
-                let (address, health) = (at(port), Arc::clone(&status) as _);
-                if settings.http_port_by_default {
-                    http::serve_on_default_port(address, health)
-                } else {
-                    let served = http::serve(address, health);
-                    Some(served.map_err(|source| StartError::Bind { address, source })?)
-                }
-            }
-        };
-        status.keep(http);
+        let status = serve_probes(&settings)?;
 
         let mut store_config = store_config(&settings, &settings.raw);
         let mut prepared = None;
@@ -309,30 +264,41 @@ impl Broker {
             let _ = broker.context.group.set(group);
         }
         broker.add_missing_users(migrated);
-        broker.serve(listener, false);
-        if let Some(fast) = fast {
-            broker.serve(fast, true);
+        broker.serve_clients(listeners);
+        broker.spawn_duties();
+        state.node.enter(LifecyclePhase::Running);
+        Ok(broker)
+    }
+
+    /// Accepts connections, and reloads certificates and accounts when their files change.
+    fn serve_clients(self: &Arc<Self>, listeners: ClientListeners) {
+        let state = &self.state;
+        self.serve(listeners.main, false);
+        if let Some(vip) = listeners.vip {
+            self.serve(vip, true);
         }
-        broker.spawn(Arc::clone(&state.node.tls).watch(broker.stop.clone()));
+        self.spawn(Arc::clone(&state.node.tls).watch(self.stop.clone()));
         if let Some(acl) = &state.node.acl {
-            broker.spawn(processor::watch_accounts(
+            self.spawn(processor::watch_accounts(
                 Arc::clone(acl),
-                broker.stop.clone(),
+                self.stop.clone(),
             ));
         }
-        for (listener, is_outside) in for_grpc {
-            let door = RequestDispatcher {
-                context: Arc::clone(&broker.context),
+        for (listener, is_outside) in listeners.grpc {
+            let dispatcher = RequestDispatcher {
+                context: Arc::clone(&self.context),
                 authorizer: Authorizer::of(state),
                 vip_channel: false,
                 in_process: true,
             };
-            let stop = broker.stop.clone();
-            broker.spawn(gateway::serve(Arc::new(door), listener, is_outside, stop));
+            let stop = self.stop.clone();
+            self.spawn(gateway::serve(
+                Arc::new(dispatcher),
+                listener,
+                is_outside,
+                stop,
+            ));
         }
-        broker.spawn_duties();
-        state.node.enter(LifecyclePhase::Running);
-        Ok(broker)
     }
 
     /// The response of `/readyz`: ready if the broker is registered with a name server and
@@ -764,6 +730,91 @@ fn build(
         Arc::new(timers),
     );
     Ok((Arc::new(state), pending))
+}
+
+/// The bound ports for clients.
+struct ClientListeners {
+    main: TcpListener,
+    /// The local address of `main`.
+    address: SocketAddr,
+    vip: Option<TcpListener>,
+    /// Each with whether it is for clients outside of the brokers' network.
+    grpc: Vec<(TcpListener, bool)>,
+}
+
+impl ClientListeners {
+    fn bind(settings: &BrokerSettings) -> Result<Self, StartError> {
+        let raw = &settings.raw;
+        let at = |port| SocketAddr::new(settings.bind_address, port);
+        let (main, address) = bind(at(raw.listen_port))?;
+        let vip = match raw.listen_port {
+            0 => None,
+            port => Some(bind(at(port - VIP_CHANNEL_PORT_OFFSET))?.0),
+        };
+        // Without the port for clients inside, nobody could tell where the others are.
+        let outside = match raw.grpc_server_port {
+            0 => 0,
+            _ => raw.external_grpc_server_port,
+        };
+        let mut grpc = Vec::new();
+        for (port, is_outside) in [(raw.grpc_server_port, false), (outside, true)] {
+            if port != 0 {
+                grpc.push((bind(at(port))?.0, is_outside));
+            }
+        }
+        Ok(Self {
+            main,
+            address,
+            vip,
+            grpc,
+        })
+    }
+}
+
+/// Reads `plain_acl.yml`: as the accounts in force, or as users to create.
+fn load_accounts(
+    settings: &BrokerSettings,
+    tls: &TlsContext,
+) -> Result<(Option<Arc<PlainAcl>>, Vec<User>), StartError> {
+    let raw = &settings.raw;
+    if (raw.acl_enable || raw.authentication_enabled) && !tls.is_mutual() {
+        tracing::warn!(
+            "access control is on, but servers do not verify each other, so it protects little: set tls.enable, tls.client.authServer and tls.server.authPeers (docs/security.md)"
+        );
+    }
+    // With both, the accounts become users.
+    let acl = if raw.acl_enable && !raw.authentication_enabled {
+        Some(Arc::new(PlainAcl::open(&settings.acl_dir())?))
+    } else {
+        None
+    };
+    let migrated = if settings.raw.migrate_auth_from_v1_enabled {
+        migrated_users(&settings.acl_dir())?
+    } else {
+        Vec::new()
+    };
+    Ok((acl, migrated))
+}
+
+fn serve_probes(settings: &BrokerSettings) -> Result<Arc<ProbeState>, StartError> {
+    let status = Arc::new(ProbeState::default());
+    let http = match settings.raw.http_port {
+        0 => None,
+        port => {
+            let (address, health) = (
+                SocketAddr::new(settings.bind_address, port),
+                Arc::clone(&status) as _,
+            );
+            if settings.http_port_by_default {
+                http::serve_on_default_port(address, health)
+            } else {
+                let served = http::serve(address, health);
+                Some(served.map_err(|source| StartError::Bind { address, source })?)
+            }
+        }
+    };
+    status.keep(http);
+    Ok(status)
 }
 
 fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {

@@ -1,177 +1,326 @@
-//! Checks which crates of the workspace may use which others. Cargo itself refuses only cycles.
+//! Checks which crates may use which others, and that no crate has a cycle between its top-level
+//! modules.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-/// Every crate, and the crates that it may use. `store`, `broker-raft` and `operator-core` use no
-/// other one, so that the first two stay without sockets, and the last without a Kubernetes client.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("remoting", &[]),
-    ("grpc", &[]),
-    ("protobuf-build", &[]),
-    ("store", &[]),
-    ("operator-core", &[]),
-    ("fault-proxy", &[]),
-    ("namesrv", &["remoting"]),
-    ("broker-raft", &[]),
-    ("broker-core", &["broker-raft", "remoting", "store"]),
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use serde::Deserialize;
+
+/// Every crate outside `tests/`, and the crates of the workspace that it may use.
+const ALLOWED: &[(&str, &str)] = &[
+    ("protobuf-build", ""),
+    ("protocol", ""),
+    ("config", ""),
+    ("remoting", "config protocol"),
+    ("admin", "config protocol remoting"),
+    ("namesrv", "config protocol remoting"),
+    ("grpc", ""),
+    ("store", ""),
+    ("broker-raft", ""),
+    (
+        "broker-core",
+        "admin broker-raft config protocol remoting store",
+    ),
     (
         "broker",
-        &["broker-core", "broker-raft", "grpc", "remoting", "store"],
+        "admin broker-core broker-raft config grpc protocol remoting store",
     ),
-    ("backup", &["store"]),
-    ("operator", &["operator-core", "remoting"]),
-    ("bench", &["grpc", "remoting"]),
-    ("console", &["remoting"]),
-    ("fleet", &["bench", "operator-core", "remoting"]),
+    ("operator-core", "config protocol"),
+    (
+        "operator-executor",
+        "admin config operator-core protocol remoting",
+    ),
+    (
+        "operator",
+        "admin config operator-core operator-executor protocol remoting",
+    ),
+    ("backup", "store"),
+    ("bench", "admin config grpc protocol remoting"),
+    ("console", "admin config protocol remoting"),
     (
         "rocketctl",
-        &[
-            "operator-core",
-            "remoting",
-            "backup",
-            "broker",
-            "namesrv",
-            "bench",
-            "console",
-        ],
-    ),
-    (
-        "tests",
-        &[
-            "remoting",
-            "store",
-            "backup",
-            "operator-core",
-            "namesrv",
-            "broker-core",
-            "broker",
-            "operator",
-            "console",
-            "rocketctl",
-        ],
+        "admin backup bench broker config console namesrv operator-core operator-executor protocol remoting",
     ),
 ];
 
-/// External crates that a crate must not use, with the reason.
-const FORBIDDEN_DEPENDENCIES: &[(&str, &str, &str)] = &[
+/// External crates, the crates that must not use them, and why.
+const FORBIDDEN: &[(&str, &str, &str)] = &[
     (
-        "store",
-        "tokio",
-        "the store opens no socket and runs no task",
-    ),
-    ("store", "hyper", "the store opens no socket"),
-    (
-        "broker-raft",
-        "tokio",
-        "a member decides, and others send, wait and write for it",
+        "tokio hyper",
+        "protocol config store broker-raft operator-core",
+        "it opens no socket and runs no task",
     ),
     (
-        "operator-core",
-        "tokio",
-        "building objects needs no runtime",
-    ),
-    (
-        "broker",
         "kube",
-        "the data plane does not pay for Kubernetes",
-    ),
-    (
-        "namesrv",
-        "kube",
-        "the data plane does not pay for Kubernetes",
-    ),
-    (
-        "broker",
-        "backup",
-        "a broker does not pay for the client of an object store",
-    ),
-    (
-        "remoting",
-        "kube",
-        "the data plane does not pay for Kubernetes",
+        "remoting admin namesrv broker-core broker operator-executor rocketctl",
+        "it works without Kubernetes",
     ),
 ];
 
-/// Name and dependencies of a manifest, without dependencies for tests.
-fn manifest(path: &Path) -> (String, BTreeSet<String>) {
-    let text =
-        std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let (mut name, mut uses, mut section) = (String::new(), BTreeSet::new(), String::new());
-    for line in text
-        .lines()
-        .map(|line| line.split('#').next().unwrap().trim())
-    {
-        if let Some(header) = line.strip_prefix('[') {
-            section = header.trim_matches(['[', ']']).to_owned();
-            // `[dependencies.name]` is a dependency, too.
-            if let Some((kind, dependency)) = section.rsplit_once('.')
-                && kind.ends_with("dependencies")
-                && kind != "dev-dependencies"
-            {
-                uses.insert(dependency.to_owned());
-            }
-        } else if let Some((key, value)) = line.split_once('=') {
-            let key = key.trim().split('.').next().unwrap();
-            if section == "package" && key == "name" {
-                name = value.trim().trim_matches('"').to_owned();
-            } else if section.ends_with("dependencies") && section != "dev-dependencies" {
-                uses.insert(key.to_owned());
-            }
-        }
-    }
-    (name, uses)
+/// The part of `cargo metadata` that is needed here.
+#[derive(Deserialize)]
+struct Workspace {
+    workspace_root: PathBuf,
+    packages: Vec<Package>,
 }
 
-/// The derive macro for custom resources is in the `kube` crate. Its client must not be enabled.
-#[test]
-fn building_objects_needs_no_client() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let text = std::fs::read_to_string(root.join("operator/core/Cargo.toml")).unwrap();
-    let kube = text.lines().find(|line| line.starts_with("kube ")).unwrap();
-    assert!(kube.contains("default-features = false"), "{kube}");
-    for feature in ["client", "runtime", "workspace"] {
-        assert!(!kube.contains(feature), "{kube}");
-    }
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
 }
 
-#[test]
-fn members_use_only_what_they_may() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let workspace = std::fs::read_to_string(root.join("Cargo.toml")).unwrap();
-    let members = workspace
-        .lines()
-        .find_map(|line| line.strip_prefix("members = ["))
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    /// `dev`, `build`, or none for an ordinary dependency.
+    kind: Option<String>,
+    path: Option<PathBuf>,
+    features: Vec<String>,
+    uses_default_features: bool,
+}
+
+fn product_packages() -> Vec<Package> {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
+        .output()
         .unwrap();
-    let members: BTreeMap<String, BTreeSet<String>> = members
-        .trim_end_matches(']')
-        .split(',')
-        .map(|member| {
-            manifest(
-                &root
-                    .join(member.trim().trim_matches('"'))
-                    .join("Cargo.toml"),
-            )
-        })
-        .collect();
-    let known: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.iter().copied().collect();
+    assert!(output.status.success(), "{output:?}");
+    let mut workspace: Workspace = serde_json::from_slice(&output.stdout).unwrap();
+    let tests = workspace.workspace_root.join("tests");
+    workspace
+        .packages
+        .retain(|package| !package.manifest_path.starts_with(&tests));
     assert_eq!(
-        members.keys().map(String::as_str).collect::<BTreeSet<_>>(),
-        known.keys().copied().collect(),
-        "every member has its line in ARROWS"
+        BTreeSet::from_iter(workspace.packages.iter().map(|package| &*package.name)),
+        BTreeSet::from_iter(ALLOWED.iter().map(|(name, _)| *name)),
+        "every crate has its line in ALLOWED"
     );
-    for (member, uses) in &members {
-        for used in uses.iter().filter(|used| known.contains_key(used.as_str())) {
-            assert!(
-                known[member.as_str()].contains(&used.as_str()),
-                "{member} must not use {used}"
-            );
+    workspace.packages
+}
+
+#[test]
+fn crates_use_only_what_they_may() {
+    let lists = |words: &str, name: &str| words.split(' ').any(|word| word == name);
+    for Package {
+        name, dependencies, ..
+    } in product_packages()
+    {
+        let (_, allowed) = ALLOWED.iter().find(|row| row.0 == name).unwrap();
+        for used in dependencies
+            .iter()
+            .filter(|used| used.kind.as_deref() != Some("dev"))
+        {
+            let rule = format!("{name} must not use {}", used.name);
+            assert!(used.path.is_none() || lists(allowed, &used.name), "{rule}");
+            for (what, who, why) in FORBIDDEN {
+                assert!(
+                    !(lists(what, &used.name) && lists(who, &name)),
+                    "{rule}: {why}"
+                );
+            }
+            if name == "operator-core" && used.name == "kube" {
+                assert!(!used.uses_default_features, "{rule}'s client");
+                assert_eq!(used.features, ["derive", "cel"], "{rule}'s client");
+            }
         }
-        for (who, what, why) in FORBIDDEN_DEPENDENCIES {
-            assert!(
-                member != who || !uses.contains(*what),
-                "{who} must not use {what}: {why}"
-            );
+    }
+}
+
+/// Which items of a crate's root the code of each top-level module names.
+#[derive(Default)]
+struct ModuleGraph {
+    edges: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl ModuleGraph {
+    fn read(src: &Path) -> Self {
+        let mut graph = Self::default();
+        graph.visit(src, &[], tokens_of(&src.join("lib.rs")));
+        graph
+    }
+
+    /// Reads tokens instead of a syntax tree, so that paths in macro calls count. Skips tests.
+    fn visit(&mut self, src: &Path, module: &[String], tokens: TokenStream) {
+        let tokens = Vec::from_iter(tokens);
+        let mut rest = &tokens[..];
+        while let Some((token, after)) = rest.split_first() {
+            rest = after;
+            match (token, after) {
+                (TokenTree::Group(group), _)
+                    if group.delimiter() == Delimiter::Bracket
+                        && group.to_string().replace(' ', "") == "[cfg(test)]" =>
+                {
+                    let end = after.iter().position(|token| is_punct(token, ';') || matches!(token, TokenTree::Group(body) if body.delimiter() == Delimiter::Brace));
+                    rest = &after[end.map_or(0, |end| end + 1)..];
+                }
+                (TokenTree::Group(group), _) => self.visit(src, module, group.stream()),
+                (TokenTree::Ident(word), [TokenTree::Ident(name), body, tail @ ..])
+                    if word == "mod" =>
+                {
+                    let child = [module, &[name.to_string()]].concat();
+                    let stem = src.join(child.join("/"));
+                    let tokens = match body {
+                        TokenTree::Group(body) => body.stream(),
+                        _ if stem.join("mod.rs").exists() => tokens_of(&stem.join("mod.rs")),
+                        _ => tokens_of(&stem.with_extension("rs")),
+                    };
+                    self.visit(src, &child, tokens);
+                    rest = tail;
+                }
+                (TokenTree::Ident(word), _) if word == "use" && module.is_empty() => {
+                    self.add_reexports(after)
+                }
+                (TokenTree::Ident(word), _)
+                    if (word == "crate" || word == "super") && !module.is_empty() =>
+                {
+                    let mut depth = if word == "crate" { 0 } else { module.len() - 1 };
+                    while let [colon, _, next, tail @ ..] = rest
+                        && is_punct(colon, ':')
+                    {
+                        rest = tail;
+                        if depth == 0 {
+                            self.edges
+                                .entry(module[0].clone())
+                                .or_default()
+                                .extend(first_segments(next));
+                        }
+                        if !matches!(next, TokenTree::Ident(word) if word == "super") {
+                            break;
+                        }
+                        depth -= 1;
+                    }
+                }
+                _ => {}
+            }
         }
+    }
+
+    /// After `use a::B;` in the root, `crate::B` leads to the module `a`.
+    fn add_reexports(&mut self, tokens: &[TokenTree]) {
+        let text = TokenStream::from_iter(
+            tokens
+                .iter()
+                .take_while(|token| !is_punct(token, ';'))
+                .cloned(),
+        )
+        .to_string();
+        let words = |text: &str| -> Vec<String> {
+            text.split([' ', ':', '{', '}'])
+                .filter(|word| !["", "crate", "self"].contains(word))
+                .map(str::to_owned)
+                .collect()
+        };
+        let source = words(&text).swap_remove(0);
+        for name in text.split(',').filter_map(|path| words(path).pop()) {
+            self.edges
+                .entry(format!("use {name}"))
+                .or_default()
+                .insert(source.clone());
+        }
+    }
+
+    /// The other modules that `module` uses.
+    fn dependencies<'a>(&'a self, module: &'a str) -> impl Iterator<Item = &'a String> {
+        self.edges
+            .get(module)
+            .into_iter()
+            .flatten()
+            .flat_map(|name| {
+                self.edges
+                    .get(&format!("use {name}"))
+                    .into_iter()
+                    .flatten()
+                    .chain([name])
+            })
+            .filter(move |used| *used != module)
+    }
+
+    /// The modules that depend on themselves through others.
+    fn cyclic_modules(&self) -> Vec<&String> {
+        let is_cyclic = |start: &&String| {
+            let (mut reached, mut pending) = (BTreeSet::new(), vec![*start]);
+            while let Some(module) = pending.pop() {
+                pending.extend(
+                    self.dependencies(module)
+                        .filter(|used| reached.insert(*used)),
+                );
+            }
+            reached.contains(start)
+        };
+        self.edges.keys().filter(is_cyclic).collect()
+    }
+}
+
+fn tokens_of(file: &Path) -> TokenStream {
+    std::fs::read_to_string(file)
+        .unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+        .parse()
+        .unwrap()
+}
+
+fn is_punct(token: &TokenTree, expected: char) -> bool {
+    matches!(token, TokenTree::Punct(punct) if punct.as_char() == expected)
+}
+
+/// `a` of `a`, and `a` and `c` of `{a::b, c}`.
+fn first_segments(token: &TokenTree) -> Vec<String> {
+    let TokenTree::Group(list) = token else {
+        return vec![token.to_string()];
+    };
+    Vec::from_iter(list.stream())
+        .split(|token| is_punct(token, ','))
+        .filter_map(|path| Some(path.first()?.to_string()))
+        .collect()
+}
+
+#[test]
+fn no_crate_has_a_module_cycle() {
+    let mut cycles = Vec::new();
+    for package in product_packages() {
+        let graph = ModuleGraph::read(&package.manifest_path.with_file_name("src"));
+        let cyclic = graph.cyclic_modules();
+        for module in &cyclic {
+            let uses = BTreeSet::from_iter(
+                graph
+                    .dependencies(module)
+                    .filter(|used| cyclic.contains(used)),
+            );
+            cycles.push(format!("{}: {module} uses {uses:?}", package.name));
+        }
+    }
+    assert!(cycles.is_empty(), "{}", cycles.join("\n"));
+}
+
+#[test]
+fn a_cycle_is_found_however_the_path_is_written() {
+    for (code, is_cycle) in [
+        ("use crate::a::A;", true),
+        ("use crate::{c::C, a::A};", true),
+        ("use crate::A;", true),
+        ("use super::a::A;", true),
+        ("mod inner { use super::super::a; }", true),
+        ("fn f() { assert!(crate::a::g()); }", true),
+        ("#[cfg(test)] mod tests; use crate::a;", true),
+        ("#[cfg(test)] mod tests { use crate::a; }", false),
+        ("mod inner { use super::a; }", false),
+        (
+            "/// See [`crate::a`].\npub(crate) use crate::{c::a, B};",
+            false,
+        ),
+    ] {
+        let src = tempfile::tempdir().unwrap();
+        let root = "mod a { use crate::b::B; } mod b; pub use a::{A, Z}; pub use b::B;";
+        std::fs::write(src.path().join("lib.rs"), root).unwrap();
+        std::fs::write(src.path().join("b.rs"), code).unwrap();
+        let expected: &[&str] = if is_cycle { &["a", "b"] } else { &[] };
+        assert_eq!(
+            ModuleGraph::read(src.path()).cyclic_modules(),
+            expected,
+            "{code}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! GET_BROKER_RUNTIME_INFO (28): the figures that `clusterList`, `brokerStatus` and the dashboard
+//! GET_BROKER_RUNTIME_INFO (28): the store_stats that `clusterList`, `brokerStatus` and the dashboard
 //! show.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ const CAPACITIES: [(&str, &str); 6] = [
     ("ackThreadPoolQueueCapacity", "100000"),
     ("EndTransactionThreadPoolQueueCapacity", "100000"),
 ];
-/// Figures of upstream parts that this broker does not have. Tools expect the keys, so they are
+/// Statistics of upstream parts that this broker does not have. Tools expect the keys, so they are
 /// reported as 0.
 const ZEROS: [&str; 15] = [
     "dispatchMaxBuffer",
@@ -62,7 +62,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     let mut put = |key: &str, value: String| {
         table.insert(key.to_owned(), value);
     };
-    let (stats, store, figures) = (&broker.node.stats, &broker.store, broker.store.stats());
+    let (stats, store, store_stats) = (&broker.node.stats, &broker.store, broker.store.stats());
     for key in ZEROS {
         put(key, "0".to_owned());
     }
@@ -75,7 +75,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     put("timerEnqueueTps", "0.0".to_owned());
     put("timerDequeueTps", "0.0".to_owned());
 
-    put("bootTimestamp", figures.boot_timestamp.to_string());
+    put("bootTimestamp", store_stats.boot_timestamp.to_string());
     put(
         "runtime",
         runtime_text(
@@ -88,6 +88,8 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     );
     put("brokerVersion", VERSION.to_string());
     put("brokerVersionDesc", VERSION_DESC.to_owned());
+    // Our own key. The two above name the upstream release whose features are served.
+    put("rocketClusterVersion", env!("CARGO_PKG_VERSION").to_owned());
     let is_active = broker.node.is_master() || broker.acting.is_acting();
     put("brokerActive", is_active.to_string());
 
@@ -154,7 +156,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     put("msgGetTotalTodayMorning", mornings.get_today.to_string());
     put("msgGetTotalTodayNow", stats.get_total().to_string());
 
-    let commit_log_ratio = format!("{:.2}", figures.commit_log_disk_ratio);
+    let commit_log_ratio = format!("{:.2}", store_stats.commit_log_disk_ratio);
     put(
         &format!(
             "commitLogDiskRatio_{}",
@@ -165,14 +167,14 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     put("commitLogDiskRatio", commit_log_ratio);
     put(
         "consumeQueueDiskRatio",
-        format!("{:.2}", figures.consume_queue_disk_ratio),
+        format!("{:.2}", store_stats.consume_queue_disk_ratio),
     );
     put(
         "commitLogDirCapacity",
         format!(
             "Total : {}, Free : {}.",
-            byte_text(figures.disk_total_bytes),
-            byte_text(figures.disk_free_bytes)
+            byte_text(store_stats.disk_total_bytes),
+            byte_text(store_stats.disk_free_bytes)
         ),
     );
     let (min, max) = (store.min_phy_offset(), store.confirm_offset());
@@ -191,7 +193,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     );
     put(
         "dispatchBehindBytes",
-        figures.dispatch_behind_bytes.to_string(),
+        store_stats.dispatch_behind_bytes.to_string(),
     );
     put(
         "remainTransientStoreBufferNumbs",
@@ -200,7 +202,7 @@ fn table(context: &AdminContext) -> BTreeMap<String, String> {
     put("remainHowManyDataToCommit", byte_text(0));
     put(
         "remainHowManyDataToFlush",
-        byte_text(figures.unflushed_bytes),
+        byte_text(store_stats.unflushed_bytes),
     );
 
     for (level, delivered, max) in broker.schedule.progress() {

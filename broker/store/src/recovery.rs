@@ -245,21 +245,7 @@ pub(crate) fn recover(
         let stop = (clean, flushed);
         log.set_known_min_end(known_min_end(log, config, checkpoint, own.as_ref(), stop)?);
     }
-    let mut known = RecoveryInputs {
-        min,
-        last_end: log.last_end(),
-        clean,
-        queues: queues.count() as u64,
-        ..RecoveryInputs::default()
-    };
-    match own {
-        Some(own) if offsets_are_valid(log, &own)? => {
-            known.own_is_whole = clean || is_same_boot(&own.boot_id);
-            known.own = Some(own);
-        }
-        Some(own) if is_valid_scan_start(log, own.synced)? => known.lost_behind = Some(own.synced),
-        _ => {}
-    }
+    let known = gather_inputs(log, queues, clean, own)?;
     let (own, trusted) = (&known.own, known.complete_offsets());
     let queues_rebuilt = known.queues == 0 || known.lacks_queues();
     if let Some(own) = own.as_ref().filter(|_| known.lacks_queues()) {
@@ -295,19 +281,7 @@ pub(crate) fn recover(
         let Some(index) = index.filter(|_| indexed_to.is_none_or(|to| position >= to)) else {
             return Ok(());
         };
-        let mut hashes = smallvec::SmallVec::new();
-        let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
-        index_hashes(record, prefix, &mut hashes);
-        let store_timestamp = record.store_timestamp;
-        let requests = hashes.iter().map(|&hash| IndexRequest {
-            hash,
-            phy_offset: position,
-            store_timestamp,
-        });
-        if index.submit(requests) >= REBUILD_BATCH {
-            ignore_disk_full(index.write())?;
-        }
-        Ok(())
+        dispatch_to_index(index, position, record)
     };
     let queue_start = known.clamp_to_log(queue_start);
     // The index may be much further behind than the queues. The end of this part says nothing about
@@ -343,16 +317,7 @@ pub(crate) fn recover(
         // read again.
         queues.set_log_end(position);
         if record::enters_queue(record.sys_flag) {
-            if let Some(own) = arrival(queues, record, config)? {
-                let light = light_arrivals(queues, record, config, &own)?;
-                for arrival in light.iter().chain([&own]) {
-                    queues.push(&arrival.queue, arrival.queue_offset, unit(arrival))?;
-                    queues.sync_next_offset(&arrival.queue);
-                }
-            }
-            if queues.unwritten() >= REBUILD_BATCH {
-                ignore_disk_full(queues.write_dirty(u64::MAX))?;
-            }
+            dispatch_to_queues(queues, record, config)?;
         }
         if position >= index_start {
             index_record(position, record)
@@ -408,6 +373,69 @@ pub(crate) fn recover(
         own_offsets_hold,
         queues_rebuilt,
     })
+}
+
+/// Checks the saved offsets against the log.
+fn gather_inputs(
+    log: &LogSegments,
+    queues: &ConsumeQueueStore,
+    clean: bool,
+    own: Option<RecoveryOffsets>,
+) -> Result<RecoveryInputs, StoreError> {
+    let mut known = RecoveryInputs {
+        min: log.min(),
+        last_end: log.last_end(),
+        clean,
+        queues: queues.count() as u64,
+        ..RecoveryInputs::default()
+    };
+    match own {
+        Some(own) if offsets_are_valid(log, &own)? => {
+            known.own_is_whole = clean || is_same_boot(&own.boot_id);
+            known.own = Some(own);
+        }
+        Some(own) if is_valid_scan_start(log, own.synced)? => known.lost_behind = Some(own.synced),
+        _ => {}
+    }
+    Ok(known)
+}
+
+fn dispatch_to_index(
+    index: &IndexService,
+    position: u64,
+    record: &StoredRecord<'_>,
+) -> Result<(), StoreError> {
+    let mut hashes = smallvec::SmallVec::new();
+    let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
+    index_hashes(record, prefix, &mut hashes);
+    let store_timestamp = record.store_timestamp;
+    let requests = hashes.iter().map(|&hash| IndexRequest {
+        hash,
+        phy_offset: position,
+        store_timestamp,
+    });
+    if index.submit(requests) >= REBUILD_BATCH {
+        ignore_disk_full(index.write())?;
+    }
+    Ok(())
+}
+
+fn dispatch_to_queues(
+    queues: &ConsumeQueueStore,
+    record: &StoredRecord<'_>,
+    config: &StoreConfig,
+) -> Result<(), StoreError> {
+    if let Some(own) = arrival(queues, record, config)? {
+        let light = light_arrivals(queues, record, config, &own)?;
+        for arrival in light.iter().chain([&own]) {
+            queues.push(&arrival.queue, arrival.queue_offset, unit(arrival))?;
+            queues.sync_next_offset(&arrival.queue);
+        }
+    }
+    if queues.unwritten() >= REBUILD_BATCH {
+        ignore_disk_full(queues.write_dirty(u64::MAX))?;
+    }
+    Ok(())
 }
 
 /// Ignores the error if the disk is full, because the data stays in memory. So a broker with a full

@@ -38,7 +38,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use smallvec::SmallVec;
 
-use self::open::PreviousRunState;
+use self::open::RecoveredStore;
 use crate::clock::{Clock, ClockStepDetector};
 use crate::commit_log::frame::{
     EntryId, FRAME_HEADER, FrameAppendHook, FrameTable, RaftFrame, begins_frame,
@@ -322,133 +322,21 @@ impl MessageStore {
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
-        let root = config.root.clone();
-        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
-        let root_lock = lock(&root)?;
-        crate::recovery::format_check::check_supported_format(&root)?;
-        crate::recovery::format_check::check_dledger_mode(&config)?;
-        let (flush_mark, noted) = FlushMarkFile::open(&root)?;
-        let failed = noted.is_some_and(|noted| noted.failed);
-        let clean = !abort_file(&config).exists() && !failed;
-        if failed {
-            // Remove unsynced content from the page cache. Queues and index are then repaired from
-            // what is on disk, as after a power cut.
-            for directory in [root.join("consumequeue"), index_dir(&root)] {
-                crate::recovery::flush_mark::drop_dir_page_cache(&directory, &*disk)
-                    .map_err(|e| StoreError::io("read", directory, e))?;
-            }
-        }
-        let log = Arc::new(LogSegments::open(
-            config.commit_log_dir(),
-            config.segment_size,
-            disk.clone(),
-        )?);
-        log.check_complete(config.frames.is_some())?;
-        log.set_read_ahead(config.read_ahead);
-        let compacted = match config.frames {
-            Some(_) => Some(crate::commit_log::frame::prepare(&log)?),
-            None => None,
-        };
-        if log.size() < 2 * END_FILE_MIN_BLANK {
-            return Err(StoreError::Invalid(format!(
-                "commit log files of {} bytes are too small for a record",
-                log.size()
-            )));
-        }
-        let queues = ConsumeQueueStore::open(
-            root.join("consumequeue"),
-            config.consume_queue_file_size,
-            disk.clone(),
-            log.clone(),
-            descriptor_limit(),
-            config.delay_levels_ms.clone(),
-        )?;
-        let (files, checkpoint, mut own) = CheckpointFiles::open(&root)?;
-        if let Some(own) = own.as_mut().filter(|_| failed) {
-            // Treat this like a power cut: data that was not synced may be missing, although the
-            // machine kept running.
-            own.boot_id = [0; 16];
-        }
-        let lost_end = own
-            .as_ref()
-            .filter(|own| own.dispatched > log.last_end().max(log.min()));
-        if let Some(own) = lost_end {
-            tracing::error!(
-                reached = own.dispatched,
-                ends = log.last_end(),
-                directory = %log.dir().display(),
-                "the last files of the commit log are missing, with their messages"
-            );
-        }
-        let left = PreviousRunState {
-            clean,
-            failed,
-            lacks_end: lost_end.is_some(),
-            own: own
-                .as_ref()
-                .map(|own| (is_same_boot(&own.boot_id), own.synced)),
-            began_in_this_boot: began_in_this_boot(&config),
-        };
-        let last_stop = left.last_shutdown();
-        let index = if config.message_index_enable {
-            let (slots, max) = (config.max_hash_slot_num, config.max_index_num);
-            Some(IndexService::open(
-                index_dir(&root),
-                slots,
-                max,
-                disk.clone(),
-                clock.clone(),
-                left.index_shutdown_kind(),
-            )?)
-        } else {
-            None
-        };
-        let recovered = recovery::recover(
-            &log,
-            &queues,
-            index.as_ref(),
-            &config,
-            (clean, noted.filter(|_| !failed).map_or(0, |n| n.flushed)),
-            &checkpoint,
-            own,
-        )?;
+        let RecoveredStore {
+            root_lock,
+            log,
+            frames,
+            queues,
+            index,
+            files,
+            checkpoint,
+            flush_mark,
+            recovered,
+            last_stop,
+            flushed,
+            inherited,
+        } = RecoveredStore::open(&config, &clock, &disk)?;
         let end = recovered.end;
-        if !clean {
-            queues.mark_all_unsynced();
-        }
-        let flushed = open::flushed(clean, noted, end, &config);
-        let flushed = flushed.max(log.min().min(end));
-        flush_mark.begin(flushed)?;
-        let flushed = if failed {
-            log.rewrite_and_sync(flushed, end)?;
-            end
-        } else {
-            flushed
-        };
-        let inherited = if clean || noted.is_none() { 0 } else { end };
-        let frames = match compacted {
-            Some(compacted) => Some(FrameTable::open(log.clone(), compacted, end)?),
-            None => None,
-        };
-        let checkpoint = open::persist_recovery(&files, &recovered, checkpoint, &config)?;
-        tracing::info!(
-            clean,
-            min = log.min(),
-            end,
-            records = recovered.records,
-            queues = queues.count(),
-            "the store is recovered"
-        );
-        // After a power loss, other brokers must first be informed that messages may be missing. If
-        // this process dies before that, the next one must not mistake the stop for a harmless one,
-        // so no boot id is saved.
-        let boot = match last_stop {
-            LastShutdown::PowerLost => None,
-            LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
-        };
-        create_abort_file(&config, boot, &*disk)
-            .map_err(|e| StoreError::io("create", abort_file(&config), e))?;
-
         let ring_bytes = config
             .tail_ring_bytes
             .max(4 * (config.max_message_size + record::RECORD_OVERHEAD) + CHUNK);

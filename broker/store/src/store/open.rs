@@ -1,12 +1,194 @@
-//! Steps of [`Store::open_with_disk`](super::Store::open_with_disk).
+//! Opens the files of a store and recovers them.
 
-use super::LastShutdown;
+use std::fs::{self};
+use std::io::Write;
+use std::sync::Arc;
+
+use super::{
+    LastShutdown, abort_file, began_in_this_boot, create_abort_file, descriptor_limit,
+    lock,
+};
+use crate::clock::Clock;
+use crate::commit_log::frame::FrameTable;
+use crate::commit_log::record::END_FILE_MIN_BLANK;
+use crate::commit_log::segment::LogSegments;
+use crate::commit_log::frame;
 use crate::config::StoreConfig;
+use crate::consume_queue::ConsumeQueueStore;
 use crate::error::StoreError;
-use crate::index::IndexShutdownKind;
-use crate::recovery::RecoveryResult;
-use crate::recovery::checkpoint::{CheckpointFiles, RecoveryOffsets, StoreCheckpoint};
-use crate::recovery::flush_mark::FlushMarkState;
+use crate::fs::disk::Disk;
+use crate::index::{IndexService, IndexShutdownKind, index_dir};
+use crate::recovery::checkpoint::{
+    CheckpointFiles, RecoveryOffsets, StoreCheckpoint, boot_id, is_same_boot,
+};
+use crate::recovery::flush_mark::{self, FlushMarkFile, FlushMarkState};
+use crate::recovery::{self, RecoveryResult, format_check};
+
+/// The files of a store after recovery, before any thread uses them.
+pub(super) struct RecoveredStore {
+    pub(super) root_lock: fs::File,
+    pub(super) log: Arc<LogSegments>,
+    pub(super) frames: Option<FrameTable>,
+    pub(super) queues: ConsumeQueueStore,
+    pub(super) index: Option<IndexService>,
+    pub(super) files: CheckpointFiles,
+    pub(super) checkpoint: StoreCheckpoint,
+    pub(super) flush_mark: FlushMarkFile,
+    pub(super) recovered: RecoveryResult,
+    pub(super) last_stop: LastShutdown,
+    pub(super) flushed: u64,
+    pub(super) inherited: u64,
+}
+
+impl RecoveredStore {
+    pub(super) fn open(
+        config: &StoreConfig,
+        clock: &Arc<dyn Clock>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Self, StoreError> {
+        let root = config.root.clone();
+        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
+        let root_lock = lock(&root)?;
+        format_check::check_supported_format(&root)?;
+        format_check::check_dledger_mode(config)?;
+        let (flush_mark, noted) = FlushMarkFile::open(&root)?;
+        let failed = noted.is_some_and(|noted| noted.failed);
+        let clean = !abort_file(config).exists() && !failed;
+        if failed {
+            // Remove unsynced content from the page cache. Queues and index are then repaired from
+            // what is on disk, as after a power cut.
+            for directory in [root.join("consumequeue"), index_dir(&root)] {
+                flush_mark::drop_dir_page_cache(&directory, &**disk)
+                    .map_err(|e| StoreError::io("read", directory, e))?;
+            }
+        }
+        let log = Arc::new(LogSegments::open(
+            config.commit_log_dir(),
+            config.segment_size,
+            disk.clone(),
+        )?);
+        log.check_complete(config.frames.is_some())?;
+        log.set_read_ahead(config.read_ahead);
+        let compacted = match config.frames {
+            Some(_) => Some(frame::prepare(&log)?),
+            None => None,
+        };
+        if log.size() < 2 * END_FILE_MIN_BLANK {
+            return Err(StoreError::Invalid(format!(
+                "commit log files of {} bytes are too small for a record",
+                log.size()
+            )));
+        }
+        let queues = ConsumeQueueStore::open(
+            root.join("consumequeue"),
+            config.consume_queue_file_size,
+            disk.clone(),
+            log.clone(),
+            descriptor_limit(),
+            config.delay_levels_ms.clone(),
+        )?;
+        let (files, checkpoint, mut own) = CheckpointFiles::open(&root)?;
+        if let Some(own) = own.as_mut().filter(|_| failed) {
+            // Treat this like a power cut: data that was not synced may be missing, although the
+            // machine kept running.
+            own.boot_id = [0; 16];
+        }
+        let lost_end = own
+            .as_ref()
+            .filter(|own| own.dispatched > log.last_end().max(log.min()));
+        if let Some(own) = lost_end {
+            tracing::error!(
+                reached = own.dispatched,
+                ends = log.last_end(),
+                directory = %log.dir().display(),
+                "the last files of the commit log are missing, with their messages"
+            );
+        }
+        let left = PreviousRunState {
+            clean,
+            failed,
+            lacks_end: lost_end.is_some(),
+            own: own
+                .as_ref()
+                .map(|own| (is_same_boot(&own.boot_id), own.synced)),
+            began_in_this_boot: began_in_this_boot(config),
+        };
+        let last_stop = left.last_shutdown();
+        let index = if config.message_index_enable {
+            let (slots, max) = (config.max_hash_slot_num, config.max_index_num);
+            Some(IndexService::open(
+                index_dir(&root),
+                slots,
+                max,
+                disk.clone(),
+                clock.clone(),
+                left.index_shutdown_kind(),
+            )?)
+        } else {
+            None
+        };
+        let recovered = recovery::recover(
+            &log,
+            &queues,
+            index.as_ref(),
+            config,
+            (clean, noted.filter(|_| !failed).map_or(0, |n| n.flushed)),
+            &checkpoint,
+            own,
+        )?;
+        let end = recovered.end;
+        if !clean {
+            queues.mark_all_unsynced();
+        }
+        let flushed = flushed(clean, noted, end, config);
+        let flushed = flushed.max(log.min().min(end));
+        flush_mark.begin(flushed)?;
+        let flushed = if failed {
+            log.rewrite_and_sync(flushed, end)?;
+            end
+        } else {
+            flushed
+        };
+        let inherited = if clean || noted.is_none() { 0 } else { end };
+        let frames = match compacted {
+            Some(compacted) => Some(FrameTable::open(log.clone(), compacted, end)?),
+            None => None,
+        };
+        let checkpoint = persist_recovery(&files, &recovered, checkpoint, config)?;
+        tracing::info!(
+            clean,
+            min = log.min(),
+            end,
+            records = recovered.records,
+            queues = queues.count(),
+            "the store is recovered"
+        );
+        // After a power loss, other brokers must first be informed that messages may be missing. If
+        // this process dies before that, the next one must not mistake the stop for a harmless one,
+        // so no boot id is saved.
+        let boot = match last_stop {
+            LastShutdown::PowerLost => None,
+            LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
+        };
+        create_abort_file(config, boot, &**disk)
+            .map_err(|e| StoreError::io("create", abort_file(config), e))?;
+
+        Ok(Self {
+            root_lock,
+            log,
+            frames,
+            queues,
+            index,
+            files,
+            checkpoint,
+            flush_mark,
+            recovered,
+            last_stop,
+            flushed,
+            inherited,
+        })
+    }
+}
 
 /// What the last process left behind.
 #[derive(Clone, Copy, Debug)]
