@@ -16,8 +16,8 @@ ok "claims bound" has 'Bound Bound' $k get pvc -o 'jsonpath={.items[*].status.ph
 sleep 6
 ok "pod name in DNS" $k exec t -- fetch web-0.web.default.svc.cluster.local web-1.web.default.svc.cluster.local
 ok "ClusterIP by name" has web- $k exec t -- fetch http://web-vip/who
-ok "NodePort from a pod" has web- $k exec t -- fetch http://$(node_ip 1):30080/who
-ok "NodePort from the host" has web- curl -s -m 3 http://$(node_ip 1):30080/who
+ok "NodePort from a pod" has web- $k exec t -- fetch "http://$(node_ip 1):30080/who"
+ok "NodePort from the host" has web- curl -s -m 3 "http://$(node_ip 1):30080/who"
 $k scale sts/web --replicas=1 >/dev/null; $k delete pod web-1 --wait --grace-period=1 --ignore-not-found >/dev/null; sleep 6
 ok "a pod reaches itself by its Service" has "200 OK" $k exec web-0 -- sh -c "printf 'GET /who HTTP/1.0\r\n\r\n' | nc $($k get svc web-vip -o 'jsonpath={.spec.clusterIP}') 80"
 $k scale sts/web --replicas=2 >/dev/null; ok "scaled back" $k rollout status sts/web --timeout=60s

@@ -1,9 +1,11 @@
+# shellcheck shell=bash disable=SC2034
 # Sourced by the other scripts: where things lie and how they are numbered. Nothing is written inside the clone.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
 # The binaries are named by what they are made of, so that a second run finds them and a changed source never meets old ones.
 if [ -z "${BIN:-}" ]; then
-  BIN=$cache/k8s-$( (cd "$here" && cat go.mod go.sum ./*.go build.sh images/*/* && go version) | sha256sum | cut -c1-16)/bin
+  sources=$(cd "$here" && cat go.mod go.sum ./*.go build.sh images/*/* ../../tools.sh | sha256sum)
+  BIN=$cache/k8s-${sources:0:16}/bin
 fi
 STATE=${STATE:-$cache/e2e-state}        # everything that runs keeps its files here
 NODES=${NODES:-1}                       # 1 to 9

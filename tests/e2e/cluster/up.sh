@@ -2,7 +2,7 @@
 # Start what is not running: bridge, etcd, control plane, CoreDNS, $NODES nodes; wait until all is ready.
 set -e
 . "$(dirname "$0")/env.sh"
-mkdir -p "$STATE"/{log,pid,images}; mkdir -p -m 700 "$STATE/etcd"
+mkdir -p "$STATE"/{log,pid,images}; install -d -m 700 "$STATE/etcd"
 "$here/certs.sh"
 P=$STATE/pki
 node_ready() { kubectl get --raw /api/v1/nodes/node$1/proxy/healthz && kubectl wait --for=condition=Ready --timeout=5s node/node$1; }
@@ -15,6 +15,7 @@ alive etcd || start etcd "$BIN/etcd" --name e --data-dir "$STATE/etcd" --listen-
   --advertise-client-urls http://127.0.0.1:12379 --listen-peer-urls http://127.0.0.1:12380 \
   --initial-advertise-peer-urls http://127.0.0.1:12380 --initial-cluster e=http://127.0.0.1:12380 \
   --unsafe-no-fsync --log-level warn
+# Estimating the cost of a list needs progress notifications, which the pinned etcd lacks.
 alive kube-apiserver || start kube-apiserver "$BIN/kube-apiserver" --etcd-servers=http://127.0.0.1:12379 \
   --bind-address=$API --advertise-address=$API --secure-port=6443 --service-cluster-ip-range=$SERVICES.0.0/16 \
   --client-ca-file=$P/ca.crt --tls-cert-file=$P/apiserver.crt --tls-private-key-file=$P/apiserver.key \
@@ -26,6 +27,7 @@ alive kube-apiserver || start kube-apiserver "$BIN/kube-apiserver" --etcd-server
   --proxy-client-key-file=$P/front-proxy-client.key --service-account-issuer=https://kubernetes.default.svc.cluster.local \
   --service-account-key-file=$P/sa.pub --service-account-signing-key-file=$P/sa.key \
   --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --enable-aggregator-routing=true \
+  --feature-gates=SizeBasedListCostEstimate=false \
   --allow-privileged=true --default-not-ready-toleration-seconds=${EVICT:-30} \
   --default-unreachable-toleration-seconds=${EVICT:-30} --v=${V:-1} ${APISERVER_FLAGS:-}
 until_ok $PATIENCE kubectl get --raw /readyz

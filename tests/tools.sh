@@ -1,0 +1,50 @@
+# shellcheck shell=bash
+# Sourced by scripts that need third-party programs. `use_tools NAME...` puts the pinned versions on
+# the PATH, and first installs missing ones from conda-forge into the cache.
+export ROCKETCLUSTER_CACHE=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
+
+tool_package() {
+  case $1 in
+    actionlint) echo actionlint=1.7.12 ;;
+    cargo-deny) echo cargo-deny=0.19.0 ;;
+    coredns) echo coredns=1.8.4 ;;
+    cosign) echo cosign=2.6.0 ;;
+    etcd) echo etcd=3.4.16 ;;
+    helm) echo kubernetes-helm=3.19.0 ;;
+    kubectl) echo kubernetes-client=1.34.3 ;;
+    kube-* | kubelet) echo kubernetes-server=1.34.3 ;; # depends on kubernetes-node
+    mdbook) echo mdbook=0.5.2 ;;
+    shellcheck) echo shellcheck=0.11.0 ;;
+    syft) echo syft=1.44.0 ;;
+    *) echo "tests/tools.sh has no version for $1" >&2; return 1 ;;
+  esac
+}
+
+use_tools() {
+  local tool package prefix root=$ROCKETCLUSTER_CACHE/tools
+  mkdir -p "$root"
+  for tool in "$@"; do
+    package=$(tool_package "$tool") || return
+    prefix=$root/${package/=/-}
+    if [ -e "$prefix/.complete" ]; then
+      :
+    elif command -v micromamba >/dev/null; then
+      (
+        # Two test stages may ask at the same time. macOS has no flock, and runs only one of them.
+        if command -v flock >/dev/null; then flock 9; fi
+        [ ! -e "$prefix/.complete" ] || exit 0
+        echo "installing $package"
+        rm -rf "$prefix"
+        micromamba create --quiet --yes --root-prefix "$root/mamba" --prefix "$prefix" \
+          --override-channels --channel conda-forge "$package" && touch "$prefix/.complete"
+      ) 9>"$root/lock" >&2 || return
+    elif command -v "$tool" >/dev/null; then
+      echo "no micromamba: using $(command -v "$tool") instead of $package" >&2
+      continue
+    else
+      echo "$tool is missing: install it ($package), or install micromamba, which fetches it" >&2
+      return 1
+    fi
+    PATH=$prefix/bin:$PATH
+  done
+}
