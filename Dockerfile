@@ -2,7 +2,7 @@
 # One image for each program: docker build --target mqbroker -t mqbroker . (also mqnamesrv, operator, rocketctl).
 # Each image contains only one static binary, without a shell or libc. It runs as a non-root user on a read-only root file system. Images of servers also have
 # an empty directory /data, so that a volume that Docker creates there belongs to their user.
-# tests/e2e/images.sh builds the same images from this file without a Docker engine.
+# deploy/images.sh builds the same images from this file without a Docker engine.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .

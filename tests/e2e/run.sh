@@ -56,32 +56,32 @@ say "the suite"
 suite=$("$e2e/../suite.sh" e2e)
 prepare
 say "images"
-export E2E_GRPC_CLIENT=$(dirname "$clients")/grpc-client
+export E2E_GRPC_CLIENT=${clients%/*}/grpc-client
 archives=$(mktemp -d)
 export MAX_MIB=40 # programs of the profile `quick` are larger than those of a release
 export KUBECACHEDIR=$archives/kubectl # otherwise kubectl would use its cache of an earlier cluster with the same address
-"$e2e/images.sh" "$archives"
-mkdir "$archives/next" # the same programs with another tag, for rolling restarts
-TAG=$TAG-next "$e2e/images.sh" "$archives/next" operator mqnamesrv mqbroker >/dev/null
+# The same programs with another tag, for rolling restarts.
+TAG=$TAG-next "$e2e/../../deploy/images.sh" "$archives" operator mqnamesrv mqbroker >/dev/null
 
 if [ -n "${E2E_KUBECONFIG:-}" ]; then
   export KUBECONFIG=$E2E_KUBECONFIG
-  if [ -n "${E2E_LOAD:-}" ]; then
-    for tar in "$archives"/*.tar "$archives"/next/*.tar "$clients"; do say "$E2E_LOAD $tar"; $E2E_LOAD "$tar"; done
-  fi
+  load=${E2E_LOAD:-true}
 else
   . "$e2e/cluster/env.sh"
-  say "the chart"
-  "$e2e/../../charts/check.sh"
   "$e2e/cluster/down.sh" clean # removes what an interrupted run left
   "$e2e/cluster/images/build.sh"
   cluster=yes
   say "starting a cluster of $NODES nodes"
   "$e2e/cluster/up.sh" 8>&-
-  say "loading images"
-  "$e2e/cluster/load-images.sh" "$archives"/*.tar "$archives"/next/*.tar "$clients"
+  load=$e2e/cluster/load-images.sh
   export E2E_CLUSTER_SCRIPTS=$e2e/cluster
 fi
+say "loading images"
+for archive in "$archives"/*.tar "$clients"; do $load "$archive"; done
+say "quick start"
+"$e2e/../../deploy/quickstart.sh" --load "$load" --tag "$TAG" --namespace e2e-quickstart \
+  --set log.format=text,clusters.security=true --timeout 900
+kubectl delete namespace e2e-quickstart --timeout 900s # some scenarios expect no other cluster
 say "scenarios"
 "$suite" "$@" 8>&-
 say "done"

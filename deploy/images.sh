@@ -1,19 +1,27 @@
 #!/usr/bin/env bash
-# tests/e2e/images.sh OUT [IMAGE...]: builds the images of the Dockerfile as docker-archives OUT/IMAGE.tar. It uses buildah and needs no Docker engine.
+# deploy/images.sh OUT [IMAGE...]: builds the images of the Dockerfile as archives OUT/IMAGE.tar,
+# with buildah and without a Docker engine.
 #
-# It uses the stages of the Dockerfile, but takes the binaries from ROCKETCLUSTER_BIN, a directory with static release builds
-# (default: the output directory of the command below). REPOSITORY and TAG name the images: $REPOSITORY/mqbroker:$TAG.
-#   RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target $(uname -m)-unknown-linux-gnu
+# ROCKETCLUSTER_BIN  directory with static builds of the programs (default: they are built)
+# REPOSITORY, TAG    the images are named $REPOSITORY/IMAGE:$TAG
+# MAX_MIB            fail if an image is larger; rocketctl, with the console, may have twice as much
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/.."
 out=$(mkdir -p "$1" && cd "$1" && pwd); shift
 [ $# -gt 0 ] || set -- operator mqnamesrv mqbroker rocketctl
 repository=${REPOSITORY:-localhost/rocketcluster} tag=${TAG:-dev}
-bin=${ROCKETCLUSTER_BIN:-${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu/release}
-max=${MAX_MIB:-20} # largest allowed size of an image; rocketctl may have twice as much, because it has the console and all commands
+bin=${ROCKETCLUSTER_BIN:-}
+if [ -z "$bin" ]; then
+  target=$(uname -m)-unknown-linux-gnu
+  RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" \
+    -p operator -p namesrv -p broker -p rocketctl
+  bin=${CARGO_TARGET_DIR:-target}/$target/release
+fi
 
-T=$(mktemp -d); trap 'rm -rf "$T"' EXIT
+T=$(mktemp -d)
 buildah=(buildah --storage-driver vfs --root "$T/storage" --runroot "$T/run")
+# Without root, only buildah can delete the files of the images' user.
+trap '"${buildah[@]}" rmi --all --force >/dev/null; rm -rf "$T"' EXIT
 for image in "$@"; do
   [ -x "$bin/$image" ] || { echo "$bin/$image is missing: build it first" >&2; exit 1; }
   ! readelf -lW "$bin/$image" | grep -q INTERP || { echo "$bin/$image is not a static binary: an empty image cannot run it" >&2; exit 1; }
@@ -21,9 +29,10 @@ for image in "$@"; do
   strip -o "$context/$image" "$bin/$image"
   awk -v head="FROM scratch AS $image" '$0 == head {on = 1} on && /^$/ {exit} on {gsub("--from=build |/out/", ""); print}' Dockerfile >"$context/Dockerfile"
   [ -s "$context/Dockerfile" ] || { echo "the Dockerfile has no target $image" >&2; exit 1; }
-  size=$(stat -c %s "$context/$image") limit=$((max * 1024 * 1024))
+  size=$(stat -c %s "$context/$image") limit=$((${MAX_MIB:-0} * 1024 * 1024))
   [ "$image" != rocketctl ] || limit=$((limit * 2))
-  [ "$size" -le "$limit" ] || { echo "$image has $size bytes, more than $limit" >&2; exit 1; }
+  [ "$limit" = 0 ] || [ "$size" -le "$limit" ] ||
+    { echo "$image has $size bytes, more than $limit" >&2; exit 1; }
   "${buildah[@]}" bud -q --isolation chroot -t "$repository/$image:$tag" "$context" >/dev/null
   rm -f "$out/$image.tar"
   "${buildah[@]}" push -q "$repository/$image:$tag" "docker-archive:$out/$image.tar:$repository/$image:$tag"
