@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
-# deploy/render.sh [--check]: writes deploy/operator.yaml, the chart with its defaults, for `kubectl apply --server-side -f crds/ -f deploy/`. Needs helm.
+# Writes deploy/operator.yaml, the chart with its defaults and without the CRDs. Needs helm.
+#   --check            only compares it
+#   --repository NAME  prints it instead, with the images of this repository
 set -euo pipefail
 cd "$(dirname "$0")/.."
 render() {
@@ -13,11 +15,13 @@ metadata:
     pod-security.kubernetes.io/enforce: restricted
 HEAD
   # Helm does not manage these objects, so the label must not say that it does.
-  helm template rocketcluster charts/rocketcluster-operator --namespace rocketcluster-system --kube-version 1.34.0 --skip-tests --set crds.install=false |
+  helm template rocketcluster charts/rocketcluster-operator --namespace rocketcluster-system --kube-version 1.34.0 --skip-tests --set crds.install=false "$@" |
     sed -e '/helm.sh\/chart:/d' -e 's/managed-by: Helm/managed-by: kubectl/' -e '/^# Source:/d'
 }
 if [ "${1:-}" = --check ]; then
   render | diff - deploy/operator.yaml || { echo "deploy/operator.yaml is not what the chart renders: run deploy/render.sh" >&2; exit 1; }
+elif [ "${1:-}" = --repository ]; then
+  render --set "image.repository=$2"
 else
   render >deploy/operator.yaml
 fi

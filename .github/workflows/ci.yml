@@ -4,9 +4,10 @@ on:
   push: {branches: [main]}
   pull_request:
   workflow_dispatch:
+  workflow_call:
 permissions: {contents: read}
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 env:
   CARGO_TERM_COLOR: always
@@ -18,16 +19,13 @@ jobs:
     steps:
     - uses: actions/checkout@v4
     - uses: Swatinem/rust-cache@v2
+    - uses: mamba-org/setup-micromamba@v2
+    - run: sudo apt-get update   # tests/alerts/run.sh downloads a package
     - run: ./test.sh lint
-    - uses: EmbarkStudios/cargo-deny-action@v2
-    - name: chart
-      run: |
-        helm lint charts/rocketcluster-operator
-        helm template x charts/rocketcluster-operator >/dev/null
-        helm template x charts/rocketcluster-operator --set podMonitor.enabled=true,serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true >/dev/null
-        ! helm template x charts/rocketcluster-operator --set replicas=0 >/dev/null 2>&1
+    - run: deploy/release.sh chart sbom site checksums
+      env: {REPOSITORY: registry.example.org/rocketcluster}
 
-  # Fuzzes each decoder for half a minute, which finds regressions. For longer runs see tests/fuzz/README.md.
+  # Half a minute for each decoder finds regressions. For longer runs see tests/fuzz/README.md.
   fuzz:
     runs-on: ubuntu-24.04
     steps:
@@ -35,9 +33,15 @@ jobs:
     - run: rustup toolchain install nightly --profile minimal
     - uses: taiki-e/install-action@v2
       with: {tool: cargo-fuzz}
-    - run: for target in $(cargo +nightly fuzz list); do cargo +nightly fuzz run "$target" -- -max_total_time=30; done
+    # The prebuilt cargo-fuzz would choose musl, for which there is no sanitizer.
+    - run: |
+        targets=$(cargo +nightly fuzz list --fuzz-dir tests/fuzz)
+        for target in $targets; do
+          cargo +nightly fuzz run --fuzz-dir tests/fuzz --target x86_64-unknown-linux-gnu \
+            "$target" -- -max_total_time=30
+        done
 
-  unit:
+  test:
     strategy:
       fail-fast: false
       matrix: {os: [ubuntu-24.04, macos-15]}
@@ -45,9 +49,9 @@ jobs:
     steps:
     - uses: actions/checkout@v4
     - uses: Swatinem/rust-cache@v2
-    - run: ./test.sh unit
+    - run: ./test.sh
 
-  # The README's run command. macOS has only one loopback address, so the pods get different ports there.
+  # The README's first command. macOS has one loopback address, so the pods get different ports.
   laptop:
     strategy:
       fail-fast: false
@@ -85,7 +89,15 @@ jobs:
     - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
     - run: ./test.sh disk cost clients
 
-  # Runs tests/e2e with kind instead of the cluster that run.sh starts. Only the scenario with a power cut needs that cluster.
+  # The Dockerfile's first stage, then the README's command for Kubernetes.
+  quickstart:
+    runs-on: ubuntu-24.04
+    steps:
+    - uses: actions/checkout@v4
+    - run: docker build --target build .
+    - run: deploy/quickstart.sh --kind rocketcluster
+
+  # On kind, the scenarios that control a node or expand a volume are ignored.
   e2e-kind:
     runs-on: ubuntu-24.04
     steps:
@@ -99,15 +111,15 @@ jobs:
     - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends buildah
     - name: cluster
       run: |
-        printf 'kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\nnodes: [{role: control-plane}, {role: worker}, {role: worker}]\n' >kind.yaml
+        printf 'kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\nnodes: [{role: control-plane}, {role: worker}, {role: worker}, {role: worker}]\n' >kind.yaml
         kind create cluster --config kind.yaml --kubeconfig "$PWD/kubeconfig" --wait 120s
     - run: ./test.sh e2e
       env:
         E2E_KUBECONFIG: ${{ github.workspace }}/kubeconfig
         E2E_LOAD: kind load image-archive
 
-  # The same tests on the cluster that run.sh starts, with the power cut. It works on machines with cgroup v1 or hybrid. These machines have only v2,
-  # where it has not been tested yet, so a failure here does not fail the workflow.
+  # All scenarios, on the cluster that run.sh starts. That cluster has not been tested with only
+  # cgroup v2, which these machines have, so a failure here does not fail the workflow.
   e2e-own:
     runs-on: ubuntu-24.04
     continue-on-error: true
@@ -119,10 +131,7 @@ jobs:
       with: {go-version: stable, cache: false}
     - uses: Swatinem/rust-cache@v2
       with: {key: static}
-    - uses: actions/cache@v4   # the binaries of Kubernetes, which take ten minutes to compile; the key is a hash of their sources
-      with:
-        path: ~/.cache/rocketcluster/k8s-*
-        key: k8s-${{ runner.os }}-${{ hashFiles('tests/e2e/cluster/**/go.*', 'tests/e2e/cluster/*.go', 'tests/e2e/cluster/build.sh') }}
+    - uses: mamba-org/setup-micromamba@v2
     - run: sudo -E env "PATH=$PATH" ROCKETCLUSTER_CACHE="$HOME/.cache/rocketcluster" ./test.sh e2e
     - if: always()
       run: sudo chown -R "$USER" ~/.cache target

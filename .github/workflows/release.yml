@@ -1,50 +1,68 @@
-# Images for amd64 and arm64, each built on a machine with this architecture, combined under one tag, and the chart. This workflow has not run yet: the project has had no release,
-# and the machines it is developed on have no Docker and only one architecture. The repository's variable REGISTRY names the host that images and chart go to.
+# Runs the steps of deploy/release.sh. CONTRIBUTING.md lists the settings that the repository needs.
 name: release
 on:
   push: {tags: ["v*"]}
-permissions: {contents: read, packages: write}
+permissions: {contents: read}
 env:
   REGISTRY: ${{ vars.REGISTRY }}
   REPOSITORY: ${{ vars.REGISTRY }}/${{ github.repository }}
+  RELEASE_TAG: ${{ github.ref_name }}
+  DIST: dist
 
 jobs:
-  build:
-    strategy:
-      matrix:
-        include:
-        - {runner: ubuntu-24.04, arch: amd64}
-        - {runner: ubuntu-24.04-arm, arch: arm64}
-    runs-on: ${{ matrix.runner }}
+  check:
+    runs-on: ubuntu-24.04
     steps:
     - uses: actions/checkout@v4
-    - uses: docker/setup-buildx-action@v3
-    - uses: docker/login-action@v3
-      with: {registry: "${{ vars.REGISTRY }}", username: "${{ github.actor }}", password: "${{ secrets.GITHUB_TOKEN }}"}
-    - name: images
+    - run: deploy/release.sh check notes
+
+  ci:
+    needs: check
+    uses: ./.github/workflows/ci.yml
+
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
+  build:
+    needs: [ci, advisories]
+    strategy:
+      matrix: {os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]}
+    runs-on: ${{ matrix.os }}
+    steps:
+    - uses: actions/checkout@v4
+    - run: deploy/release.sh binaries
+    - if: runner.os == 'Linux'
       run: |
-        for image in operator mqnamesrv mqbroker rocketctl; do
-          docker buildx build --target "$image" --provenance=false --push -t "$REPOSITORY/$image:$GITHUB_REF_NAME-${{ matrix.arch }}" .
-        done
+        sudo apt-get update && sudo apt-get install -y buildah
+        deploy/release.sh images
+    - uses: actions/upload-artifact@v4
+      with: {name: "dist-${{ matrix.os }}", path: dist}
 
   publish:
     needs: build
     runs-on: ubuntu-24.04
+    permissions: {contents: write, packages: write, id-token: write}
     steps:
     - uses: actions/checkout@v4
-    - uses: docker/setup-buildx-action@v3
-    - uses: docker/login-action@v3
-      with: {registry: "${{ vars.REGISTRY }}", username: "${{ github.actor }}", password: "${{ secrets.GITHUB_TOKEN }}"}
-    - name: one tag for both architectures
-      run: |
-        version=${GITHUB_REF_NAME#v}
-        for image in operator mqnamesrv mqbroker rocketctl; do
-          docker buildx imagetools create -t "$REPOSITORY/$image:$version" "$REPOSITORY/$image:$GITHUB_REF_NAME-amd64" "$REPOSITORY/$image:$GITHUB_REF_NAME-arm64"
-        done
-    - name: chart
-      run: |
-        version=${GITHUB_REF_NAME#v}
-        sed -i "s|^  repository: .*|  repository: $REPOSITORY|" charts/rocketcluster-operator/values.yaml
-        helm package charts/rocketcluster-operator --version "$version" --app-version "$version"
-        echo "${{ secrets.GITHUB_TOKEN }}" | helm registry login "$REGISTRY" -u "${{ github.actor }}" --password-stdin
-        helm push "rocketcluster-operator-$version.tgz" "oci://$REGISTRY/${{ github.repository_owner }}/charts"
+    - uses: mamba-org/setup-micromamba@v2
+    - run: sudo apt-get update && sudo apt-get install -y buildah
+    - uses: actions/download-artifact@v4
+      with: {pattern: "dist-*", merge-multiple: true, path: dist}
+    - run: deploy/release.sh notes chart sbom site checksums sign
+    - uses: docker/login-action@v3   # buildah, Helm and cosign read Docker's credentials
+      with:
+        registry: ${{ env.REGISTRY }}
+        username: ${{ vars.REGISTRY_USER || github.actor }}
+        password: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+    - run: deploy/release.sh push publish
+      env: {GH_TOKEN: "${{ github.token }}"}
+    - uses: actions/upload-pages-artifact@v3
+      with: {path: dist/site}
+
+  site:
+    needs: publish
+    runs-on: ubuntu-24.04
+    permissions: {pages: write, id-token: write}
+    environment: github-pages
+    steps:
+    - uses: actions/deploy-pages@v4

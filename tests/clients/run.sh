@@ -1,4 +1,5 @@
 #!/usr/bin/env bash
+# shellcheck disable=SC2046,SC2206,SC2254 # words are split and matched as patterns on purpose
 # Unmodified clients from their registries against a cluster of two masters and one name server: Apache Java client 4.9.8 and
 # 5.3.3, Go client, C++ client (over Python), Node client, the 5.x clients for Java, Go, Python, Node and Rust, mqadmin of both versions, Apache's benchmark programs; upstream servers and ours on the same store or in the same group;
 # and a dledger group that loses its leader.
@@ -96,7 +97,7 @@ alive() { # fails with a message if a server has ended
 }
 still=300 longest=1800 # longest time in seconds without a change of any log or store, and longest time in all
 wait_for() { # wait_for WHAT COMMAND...: waits until COMMAND succeeds; fails when no log or store has grown for long
-  local what=$1 from=$SECONDS grew=$SECONDS look=$SECONDS size= grown; shift
+  local what=$1 from=$SECONDS grew=$SECONDS look=$SECONDS size='' grown; shift
   until "$@" >/dev/null 2>&1; do
     if [ $SECONDS -ge $look ]; then
       look=$((SECONDS + 5)) grown=$(du -s --apparent-size "$work" 2>/dev/null)
@@ -240,8 +241,8 @@ for ((i = 0; i < turns; i++)); do echo >&7; done
 failed=0 passed=0 broken=()
 declare -A running=()
 part() { # part NAME COMMAND...: runs a part in the background when there is room, and keeps its output
-  local name=$1 turn; shift
-  read -ru 7 turn
+  local name=$1; shift
+  read -ru 7 _
   now "$name"
   (
     trap 'echo $? > "$work/$name.rc"; echo >&7' EXIT
@@ -341,7 +342,7 @@ committed() { # committed STORE TOPICS FILLING: succeeds when the last committed
 }
 exchange() { # exchange VERSION
   local number=0 times=; [ "$1" = 4.9.7 ] || number=1 times=yes
-  local version=$1 home=$work/home-s$1 address=$net.$((13 + number)) port=$((31911 + 200 * number)) seen= cut= step kind fill how retain line store=$work/broker-s$1
+  local version=$1 home=$work/home-s$1 address=$net.$((13 + number)) port=$((31911 + 200 * number)) seen='' cut='' step kind fill how retain line store=$work/broker-s$1
   local namesrv=$net.2:$namesrv_port good=0 bad=0
   mkdir -p "$home/bin" "$home/conf"
   { broker_conf "broker-s$version" "$address" $port

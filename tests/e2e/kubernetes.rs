@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use operator_core::api::RocketCluster;
@@ -45,6 +46,8 @@ pub(crate) struct TestEnvironment {
     /// Version and number of nodes of the cluster.
     version: String,
     nodes: usize,
+    /// Whether volumes of the default storage class can grow.
+    pub(crate) volume_expansion: bool,
     /// Collected numbers of all scenarios.
     pub(crate) stats: DisruptionStats,
     /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests
@@ -68,9 +71,20 @@ impl TestEnvironment {
             .await?
             .items
             .len();
+        let classes = Api::<StorageClass>::all(client.clone())
+            .list(&ListParams::default())
+            .await?;
+        let volume_expansion = classes.items.iter().any(|class| {
+            class.allow_volume_expansion == Some(true)
+                && class
+                    .annotations()
+                    .get("storageclass.kubernetes.io/is-default-class")
+                    .is_some_and(|value| value == "true")
+        });
         Ok(Self {
             version: version.git_version,
             nodes,
+            volume_expansion,
             stats: DisruptionStats::default(),
             client,
             repository: variable("REPOSITORY", "localhost/rocketcluster"),

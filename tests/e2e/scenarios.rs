@@ -60,16 +60,17 @@ pub(crate) struct Scenario {
 }
 
 macro_rules! scenarios {
-    ($($name:ident $(: alone $(, unless $unless:expr)?)?;)*) => {
+    ($($name:ident $(: $alone:ident)? $(, unless $unless:expr)?;)*) => {
         /// All of them.
         pub(crate) const SCENARIOS: &[Scenario] = &[$(Scenario {
             name: stringify!($name),
             play: |space| $name(space).boxed_local(),
-            alone: [$(scenarios!(@alone $($unless)?),)? false][0],
-            unless: scenarios!(@unless $($($unless)?)?),
+            alone: scenarios!(@alone $($alone)?),
+            unless: scenarios!(@unless $($unless)?),
         }),*];
     };
-    (@alone $($unless:expr)?) => { true };
+    (@alone) => { false };
+    (@alone alone) => { true };
     (@unless) => { |_| None };
     (@unless $unless:expr) => { $unless };
 }
@@ -104,7 +105,7 @@ scenarios! {
     a_new_dledger_group_begins_with_the_backup_of_another;
     users_sign_in_and_others_are_refused;
     clients_outside_and_inside_at_once;
-    volumes_grow_under_load;
+    volumes_grow_under_load, unless needs_volume_expansion;
     a_console_comes_shows_the_cluster_and_goes;
     a_hanging_master_is_not_restarted_before_its_slave: alone, unless needs_our_nodes;
     a_restarted_operator_touches_nothing: alone;
@@ -114,6 +115,10 @@ scenarios! {
     a_new_operator_updates_one_cluster_after_the_other: alone;
     power_cut_of_a_node: alone, unless needs_our_nodes;
     an_elected_group_outlives_its_leaders_machine: alone, unless needs_three_nodes;
+}
+
+fn needs_volume_expansion(world: &TestEnvironment) -> Option<String> {
+    (!world.volume_expansion).then(|| "the default StorageClass cannot expand volumes".to_owned())
 }
 
 /// A small cluster with this mode and these additional fields.

@@ -27,7 +27,8 @@ if [ -z "${FLEET_ALONE:-}" ]; then
 fi
 
 # From here on in the network namespace.
-export STATE=$(mktemp -d) NODES=0 CLUSTER=fleet ADMINS=operator
+STATE=$(mktemp -d)
+export STATE NODES=0 CLUSTER=fleet ADMINS=operator
 finish() { local code=$?; [ -z "${REQUESTS:-}" ] || cp "$STATE/requests" "$REQUESTS"; "$root/tests/e2e/cluster/down.sh" clean || true; rm -rf "$STATE"; exit $code; }
 trap finish EXIT
 trap 'exit 130' INT TERM

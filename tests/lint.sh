@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Checks the chart, the shell scripts, the workflows, and the licences and sources of dependencies.
+# Missing tools are installed into $ROCKETCLUSTER_CACHE (see tests/tools.sh).
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. tests/tools.sh
+use_tools helm shellcheck actionlint cargo-deny
+
+status=0
+check() { # NAME COMMAND...
+  if "${@:2}"; then echo "ok   $1"; else echo "FAIL $1"; status=1; fi
+}
+
+check chart charts/check.sh
+check shellcheck find . \( -name target -o -name node_modules -o -name .git \) -prune -o \
+  \( -name '*.sh' -o -path ./.ci/run \) \
+  -exec shellcheck --severity warning --external-sources --source-path SCRIPTDIR {} +
+check actionlint actionlint .github/workflows/*.yml
+# Advisories need the network and change without a commit: .github/workflows/advisories.yml.
+check 'cargo deny' cargo deny --locked check --allow duplicate --allow license-not-encountered \
+  bans licenses sources
+exit $status
