@@ -36,7 +36,7 @@ pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
 }
 
 #[test]
-fn the_readme_names_every_request_that_answers_3() {
+fn the_documentation_names_every_request_that_answers_3() {
     let mut by_part: Vec<(String, Vec<String>)> = Vec::new();
     for (code, text) in broker::processor::NOT_SERVED {
         let (name, part) = text.split_once(": ").unwrap_or((text, "others"));
@@ -50,7 +50,7 @@ fn the_readme_names_every_request_that_answers_3() {
     for (part, entries) in by_part {
         let _ = writeln!(list, "| {part} | {} |", entries.join(", "));
     }
-    assert_section("README.md", "answered with 3", &list);
+    assert_section("docs/unsupported-requests.md", "answered with 3", &list);
 }
 
 /// Adds a row for each value of the chart, with its default.

@@ -563,7 +563,7 @@ pub fn served() -> impl Iterator<Item = i32> {
     ROUTES.iter().map(|route| route.code)
 }
 
-/// Codes that we know and answer 3 for now; the README lists them by part.
+/// Codes that we know and answer 3 for now; docs/unsupported-requests.md lists them.
 pub const NOT_SERVED: &[(i32, &str)] = &[
     (200_056, "POP_ROLLBACK"),
     (354, "CHECK_ROCKSDB_CQ_WRITE_PROGRESS"),

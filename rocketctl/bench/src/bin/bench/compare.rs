@@ -520,10 +520,14 @@ impl BenchContext<'_> {
         };
         original.freeze(true)?;
         ours.freeze(true)?;
+        let mut title = label.to_owned();
         if original.side == BrokerImplementation::Original {
-            let warmed = self.warm(|| measure(original, WARMING_RUN, 0.0))?;
+            let (warm, warmed) = self.warm(|| measure(original, WARMING_RUN, 0.0))?;
             eprintln!("{label}: {warmed}");
             self.warmed.borrow_mut().push(format!("{label} {warmed}"));
+            if !warm {
+                title.push_str(" †");
+            }
         } else {
             measure(original, SHORT_WARMUP, 0.0)?;
         }
@@ -543,12 +547,11 @@ impl BenchContext<'_> {
         }
         original.freeze(false)?;
         ours.freeze(false)?;
-        Ok(measures.iter().map(|m| m.line(label, &pairs)).collect())
+        Ok(measures.iter().map(|m| m.line(&title, &pairs)).collect())
     }
 
-    /// Puts load on upstream until it gets no faster, and returns a text with the time that this
-    /// took.
-    fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<String> {
+    /// Puts load on upstream until it gets no faster. Returns whether it got there, and a summary.
+    fn warm(&self, run: impl Fn() -> Result<LoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         loop {
             // The CPU time per message is a better measure than the throughput, because other
@@ -557,10 +560,10 @@ impl BenchContext<'_> {
             costs.push(report.broker_cpu_us_per_message.context("no CPU time")?);
             let seconds = costs.len() as f64 * WARMING_RUN;
             if has_stabilized(&costs) {
-                return Ok(format!("warm after {seconds:.0} s"));
+                return Ok((true, format!("warm after {seconds:.0} s")));
             }
             if seconds >= self.args.warmup {
-                return Ok(format!("still getting faster after {seconds:.0} s"));
+                return Ok((false, format!("still getting faster after {seconds:.0} s")));
             }
             self.check_space()?;
         }

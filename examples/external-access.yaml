@@ -1,0 +1,19 @@
+# Clients outside of Kubernetes (docs/operations.md). Their name server is
+#   kubectl get rocketcluster demo -o jsonpath='{.status.nameServers.externalAddress}'
+# Everybody who reaches the nodes can use this cluster: see security.yaml.
+apiVersion: rocketcluster.io/v1alpha1
+kind: RocketCluster
+metadata:
+  name: demo
+spec:
+  mode: single-master
+  access:
+    type: NodePort
+    firstPort: 30000          # the name servers; each broker group has the next 27
+    # host: mq.example.org    # default: the node of each pod
+  nameServer:
+    storage: {size: 64Mi}
+  broker:
+    storage: {size: 1Gi}
+    config:
+      mappedFileSizeCommitLog: 67108864   # 64 MiB segments suit a 1 GiB volume

@@ -1,0 +1,40 @@
+# A starting point for production. Read docs/limitations.md, and size it with your own load.
+# Needs three nodes, the chart's value clusters.security=true, and the bucket and Secret that
+# backup.yaml describes.
+apiVersion: rocketcluster.io/v1alpha1
+kind: RocketCluster
+metadata:
+  name: production
+spec:
+  mode: dledger
+  security:
+    authentication: {}
+    tls: {}
+  networkPolicy:
+    enabled: true
+    clients:
+    - podSelector: {}         # the pods of this namespace
+    - namespaceSelector: {matchLabels: {rocketmq-client: "true"}}
+  updates:
+    maintenanceWindows:
+    - {days: [Sat, Sun], start: "02:00", hours: 4, timeZone: UTC}
+  console: {}
+  nameServer:
+    replicas: 3
+    storage: {size: 1Gi}
+    pod: {antiAffinity: Required}
+  broker:
+    groups: 2                 # during a failover, producers use the other group
+    replicasPerGroup: 3
+    storage: {size: 100Gi}
+    pod: {antiAffinity: Required}
+    resources:
+      requests: {cpu: 500m, memory: 2Gi}
+      limits: {memory: 4Gi}
+    config:
+      flushDiskType: SYNC_FLUSH       # acknowledged messages survive power cuts
+      autoCreateTopicEnable: false    # declare topics, as in topics.yaml
+    backup:
+      to: s3://your-bucket/rocketmq
+      keep: 7d
+      secretName: backup-s3

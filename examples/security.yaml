@@ -1,0 +1,28 @@
+# TLS and users (docs/security.md). Needs the chart's value clusters.security=true.
+# The operator creates certificates and passwords. The application finds its own in the Secret
+# billing-rocketmq-user, and ca.crt in the Secret demo-rocketmq-tls.
+apiVersion: rocketcluster.io/v1alpha1
+kind: RocketCluster
+metadata:
+  name: demo
+spec:
+  mode: single-master
+  security:
+    authentication: {}
+    tls: {}
+  nameServer:
+    storage: {size: 64Mi}
+  broker:
+    storage: {size: 1Gi}
+    config:
+      mappedFileSizeCommitLog: 67108864   # 64 MiB segments suit a 1 GiB volume
+---
+apiVersion: rocketcluster.io/v1alpha1
+kind: RocketUser
+metadata:
+  name: billing
+spec:
+  cluster: demo
+  publish: [invoices]
+  consume: [orders]
+  consumerGroups: [billing]
