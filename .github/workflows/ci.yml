@@ -73,7 +73,7 @@ jobs:
       run: cat up.log
     # Kills and disturbs the operator at random. A failure names the seed that repeats it.
     - if: matrix.os == 'ubuntu-24.04'
-      run: RUNS=3000 SEEDS=50 CRASH_AT_EVERY_WRITE=1 cargo test --profile quick --locked -p operator --lib -- any_ may_die
+      run: RUNS=3000 SEEDS=50 CRASH_AT_EVERY_WRITE=1 cargo test --profile system --locked -p operator --lib -- any_ may_die
 
   clients:
     runs-on: ubuntu-24.04

@@ -136,8 +136,8 @@ start_namesrv() { # start_namesrv ADDRESS [NAME]: starts our name server
 bin=${ROCKETCLUSTER_BIN:-}
 if [ -z "$bin" ] && [ "$servers${NAMESRV:-}" != java ]; then
   now "building the servers"
-  (cd ../.. && cargo build --profile quick --locked -q -p namesrv -p broker $(! has mqadmin-ours || echo -p rocketctl)) || exit 1
-  bin=$(cd ../.. && cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/quick
+  (cd ../.. && cargo build --profile system --locked -q -p namesrv -p broker $(! has mqadmin-ours || echo -p rocketctl)) || exit 1
+  bin=$(cd ../.. && cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/system
 fi
 # Our broker and upstream in one group, each as master and as slave, and the migration of a running cluster.
 original() { ORIGINAL_SERVERS=$out ROCKETCLUSTER_BIN=$bin "$suite"; }

@@ -49,8 +49,8 @@ trap 'exit 130' INT TERM
 if [ -z "${ROCKETCLUSTER_BIN:-}" ]; then
   say "our programs"
   triple=$(uname -m)-unknown-linux-gnu
-  (cd "$e2e/../.." && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile quick --locked --target "$triple" -p broker -p namesrv -p operator -p rocketctl)
-  export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/quick
+  (cd "$e2e/../.." && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" -p broker -p namesrv -p operator -p rocketctl)
+  export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
 fi
 say "the suite"
 suite=$("$e2e/../suite.sh" e2e)
@@ -58,7 +58,7 @@ prepare
 say "images"
 export E2E_GRPC_CLIENT=${clients%/*}/grpc-client
 archives=$(mktemp -d)
-export MAX_MIB=40 # programs of the profile `quick` are larger than those of a release
+export MAX_MIB=40 # programs of the profile system are larger than those of a release
 export KUBECACHEDIR=$archives/kubectl # otherwise kubectl would use its cache of an earlier cluster with the same address
 # The same programs with another tag, for rolling restarts.
 TAG=$TAG-next "$e2e/../../deploy/images.sh" "$archives" operator mqnamesrv mqbroker >/dev/null

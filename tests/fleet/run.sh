@@ -16,11 +16,11 @@ cache=${ROCKETCLUSTER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rocketcluster}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 if [ -z "${FLEET_ALONE:-}" ]; then
   triple=$(uname -m)-unknown-linux-gnu
-  build() { (cd "$root" && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile quick --locked --target "$triple" "$@"); }
+  build() { (cd "$root" && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" "$@"); }
   [ -n "${FLEET:-}" ] || build -p fleet
   [ -n "${OPERATOR:-}" ] || build -p operator
-  OPERATOR=$(readlink -f "${OPERATOR:-$CARGO_TARGET_DIR/$triple/quick/operator}")
-  export OPERATOR FLEET=${FLEET:-$CARGO_TARGET_DIR/$triple/quick/fleet} CRDS=${CRDS:-$root/crds}
+  OPERATOR=$(readlink -f "${OPERATOR:-$CARGO_TARGET_DIR/$triple/system/operator}")
+  export OPERATOR FLEET=${FLEET:-$CARGO_TARGET_DIR/$triple/system/fleet} CRDS=${CRDS:-$root/crds}
   "$root/tests/e2e/cluster/setup.sh"
   "$root/tests/e2e/cluster/build.sh"
   exec unshare --net env FLEET_ALONE=yes "$0" "$@"

@@ -1,5 +1,5 @@
 //! Compares lists in documentation pages with the code.
-//! `UPDATE_DOCS=1 cargo test -p tests --test it docs` updates the pages.
+//! `UPDATE_DOCS=1 cargo test -p tests --test it` updates the pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -30,7 +30,7 @@ pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
         assert_eq!(
             &text[from..to],
             expected,
-            "{page} is outdated: run UPDATE_DOCS=1 cargo test -p tests --test it docs"
+            "{page} is outdated: run UPDATE_DOCS=1 cargo test -p tests --test it"
         );
     }
 }
@@ -166,4 +166,12 @@ fn the_site_has_every_page_and_no_broken_link() {
             );
         }
     }
+}
+
+#[test]
+fn the_chart_has_the_version_of_the_programs() {
+    let chart = include_str!("../../charts/rocketcluster-operator/Chart.yaml");
+    let chart: serde_json::Value = serde_saphyr::from_str(chart).unwrap();
+    assert_eq!(chart["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(chart["appVersion"], env!("CARGO_PKG_VERSION"));
 }

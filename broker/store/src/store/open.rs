@@ -1,18 +1,17 @@
 //! Opens the files of a store and recovers them.
 
-use std::fs::{self};
-use std::io::Write;
+use std::fs;
 use std::sync::Arc;
 
 use super::{
-    LastShutdown, abort_file, began_in_this_boot, create_abort_file, descriptor_limit,
-    lock,
+    LastShutdown, StoreDirLock, abort_file, began_in_this_boot, create_abort_file,
+    descriptor_limit, lock,
 };
 use crate::clock::Clock;
+use crate::commit_log::frame;
 use crate::commit_log::frame::FrameTable;
 use crate::commit_log::record::END_FILE_MIN_BLANK;
 use crate::commit_log::segment::LogSegments;
-use crate::commit_log::frame;
 use crate::config::StoreConfig;
 use crate::consume_queue::ConsumeQueueStore;
 use crate::error::StoreError;
@@ -26,7 +25,7 @@ use crate::recovery::{self, RecoveryResult, format_check};
 
 /// The files of a store after recovery, before any thread uses them.
 pub(super) struct RecoveredStore {
-    pub(super) root_lock: fs::File,
+    pub(super) root_lock: StoreDirLock,
     pub(super) log: Arc<LogSegments>,
     pub(super) frames: Option<FrameTable>,
     pub(super) queues: ConsumeQueueStore,
