@@ -55,7 +55,7 @@ use crate::consume_queue::{
 };
 use crate::error::{NotWritableReason, PutError, StoreError};
 use crate::fs::disk::{Disk, RealDisk};
-use crate::index::{IndexService, index_dir};
+use crate::index::IndexService;
 use crate::put::{
     AppendPriority, AppendResult, AppendedRecord, MessageArrival, PutMessage, TagsCode,
 };
