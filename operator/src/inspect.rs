@@ -412,10 +412,10 @@ impl RemotingAdmin {
         };
         Some(ServerReport {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
-            version: runtime.get("brokerVersionDesc").cloned(),
+            version: runtime.version_desc,
             registered: !listed.is_empty() && listed.iter().all(expected),
             broker_id: listed.first().copied().flatten(),
-            not_ready: runtime.get("notReady").cloned(),
+            not_ready: runtime.not_ready,
             values: config
                 .values
                 .into_iter()

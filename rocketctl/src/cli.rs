@@ -1,23 +1,21 @@
 //! The command line. Exit codes: 0 done, 1 failed, 2 wrong use.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context as _;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use config::system_properties::SystemProperties;
-use remoting::{ClientConfig, TlsContext, tls};
 
 use crate::backup::BackupCommand;
+use crate::client::{ClientIdentity, block_on, connect_as};
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertArgs;
+use crate::global_args::GlobalArgs;
 use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
-use crate::local::state::DataRoot;
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
+use crate::state::local_broker;
 use crate::{admin, kubernetes, mqadmin};
 
 /// Runs RocketMQ clusters on this computer, and manages any RocketMQ cluster.
@@ -28,137 +26,6 @@ struct Cli {
     global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
-}
-
-#[derive(Args, Debug, Clone)]
-pub(crate) struct GlobalArgs {
-    /// Name servers, host:port separated by ';' (default: those of the running local cluster)
-    #[arg(
-        short = 'n',
-        long = "namesrv",
-        global = true,
-        env = "NAMESRV_ADDR",
-        value_name = "ADDRESSES"
-    )]
-    namesrv: Option<String>,
-    /// The name servers were given with -n.
-    #[arg(skip)]
-    is_remote: bool,
-    /// Directory of the local clusters (default: $XDG_DATA_HOME/rocketcluster or
-    /// ~/.local/share/rocketcluster)
-    #[arg(long, global = true, env = "ROCKETCTL_DATA_DIR", value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// The local cluster to use, if several are running
-    #[arg(long = "local", global = true, value_name = "[NAMESPACE/]NAME")]
-    local: Option<String>,
-    /// Use TLS, like -Dtls.enable=true for upstream's tools
-    #[arg(long, global = true, env = "ROCKETCTL_TLS")]
-    tls: bool,
-    /// File with the settings of TLS (tls.client.certPath and others; default:
-    /// /etc/rocketmq/tls.properties if it exists)
-    #[arg(
-        long,
-        global = true,
-        env = "ROCKETMQ_TLS_CONFIG_FILE",
-        value_name = "FILE"
-    )]
-    tls_config: Option<PathBuf>,
-    /// Directory with ca.crt, and perhaps tls.crt and tls.key, as in a Secret of Kubernetes: use
-    /// TLS, and check the servers
-    #[arg(long, global = true, env = "ROCKETCTL_TLS_DIR", value_name = "DIR")]
-    tls_dir: Option<PathBuf>,
-    /// File with a second CA to trust, while the servers move from one to the other
-    #[arg(
-        long,
-        global = true,
-        env = "ROCKETCTL_TLS_EXTRA_CA",
-        value_name = "FILE",
-        hide = true
-    )]
-    tls_extra_ca: Option<PathBuf>,
-    /// File with accessKey and secretKey, to sign requests (default: $ROCKETMQ_HOME/conf/tools.yml
-    /// if it exists)
-    #[arg(
-        long,
-        global = true,
-        env = "ROCKETCTL_CREDENTIALS",
-        value_name = "FILE"
-    )]
-    credentials: Option<PathBuf>,
-}
-
-impl GlobalArgs {
-    /// The cluster that a command for local clusters gets: its own argument, or else --local.
-    fn local_cluster(&self, own: Option<String>) -> Option<String> {
-        own.or_else(|| self.local.clone())
-    }
-
-    /// As whom this call connects to servers. Those of local clusters need no options.
-    pub(crate) fn identity(&self) -> anyhow::Result<admin::ClientIdentity> {
-        Ok(admin::ClientIdentity {
-            given: self.client()?,
-            // Without a home directory there are no local clusters.
-            local: self.data_root().ok(),
-            local_first: false,
-        })
-    }
-
-    /// What the options say: over TLS or not, and as which user.
-    fn client(&self) -> anyhow::Result<ClientConfig> {
-        // Upstream's `mqadmin` gets its settings for TLS from JAVA_OPT and JAVA_OPT_EXT. The JVM's
-        // own variables in a user's shell are meant for other programs.
-        let (properties, _) = SystemProperties::from_environment(|name| {
-            std::env::var(name)
-                .ok()
-                .filter(|_| name.starts_with("JAVA_OPT"))
-        })?;
-        let mut options = properties.tls();
-        let mut set = |key: &str, value: &str| options.push((key.to_owned(), value.to_owned()));
-        if self.tls || self.tls_dir.is_some() {
-            set("tls.enable", "true");
-        }
-        if let Some(directory) = &self.tls_dir {
-            let file = |name: &str| directory.join(name).display().to_string();
-            set("tls.client.authServer", "true");
-            set("tls.client.trustCertPath", &file("ca.crt"));
-            if directory.join("tls.key").exists() {
-                set("tls.client.certPath", &file("tls.crt"));
-                set("tls.client.keyPath", &file("tls.key"));
-            }
-        }
-        if let Some(file) = &self.tls_extra_ca {
-            set("tls.extraTrustCertPath", &file.display().to_string());
-        }
-        let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
-        // A file of a server may enforce TLS there. This says nothing about this call.
-        let tls = if settings.connect {
-            Some(TlsContext::for_client(settings)?)
-        } else {
-            None
-        };
-        if tls.is_some() {
-            for warning in warnings {
-                eprintln!("warning: {warning}");
-            }
-        }
-        Ok(ClientConfig {
-            tls,
-            credentials: crate::credentials::read(self.credentials.as_deref())?,
-            ..ClientConfig::default()
-        })
-    }
-
-    pub(crate) fn data_root(&self) -> anyhow::Result<DataRoot> {
-        DataRoot::new(self.data_dir.clone())
-    }
-
-    pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
-        match &self.namesrv {
-            Some(given) => Ok(given.clone()),
-            None => commands::local_name_servers(&self.data_root()?, self.local.as_deref())
-                .context("no name server was given with -n"),
-        }
-    }
 }
 
 #[derive(Subcommand, Debug)]
@@ -323,7 +190,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
     if !matches!(cli.command, Command::Backup(_)) {
-        admin::connect_as(admin::ClientIdentity {
+        connect_as(ClientIdentity {
             local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
         });
@@ -341,7 +208,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             );
             let list = admin::cluster::ClusterListArgs::new(args.output);
             let list = admin::cluster::ClusterCommand::List(list);
-            admin::block_on(admin::cluster::run(&global.name_servers()?, list))
+            block_on(admin::cluster::run(&global.name_servers()?, list))
         }
         Command::Status(mut args) => {
             args.cluster = global.local_cluster(args.cluster);
@@ -352,33 +219,27 @@ fn run(cli: Cli) -> anyhow::Result<()> {
             commands::logs(&global.data_root()?, &args)
         }
         Command::Convert(args) => crate::convert::run(&args),
-        Command::Send(args) => {
-            admin::block_on(crate::message::send(&global.name_servers()?, &args))
-        }
-        Command::Consume(args) => {
-            admin::block_on(crate::message::consume(&global.name_servers()?, &args))
-        }
-        Command::Topic(command) => {
-            admin::block_on(admin::topic::run(&global.name_servers()?, command))
-        }
+        Command::Send(args) => block_on(crate::message::send(&global.name_servers()?, &args)),
+        Command::Consume(args) => block_on(crate::message::consume(&global.name_servers()?, &args)),
+        Command::Topic(command) => block_on(admin::topic::run(&global.name_servers()?, command)),
         Command::Cluster(command) => {
-            admin::block_on(admin::cluster::run(&global.name_servers()?, command))
+            block_on(admin::cluster::run(&global.name_servers()?, command))
         }
-        Command::Broker(command) => admin::block_on(admin::broker::run(global, command)),
+        Command::Broker(command) => block_on(admin::broker::run(global, command)),
         Command::Message(command) => {
-            admin::block_on(admin::message::run(&global.name_servers()?, command))
+            block_on(admin::message::run(&global.name_servers()?, command))
         }
         Command::Consumer(command) => {
-            admin::block_on(admin::consumer::run(&global.name_servers()?, command))
+            block_on(admin::consumer::run(&global.name_servers()?, command))
         }
-        Command::User(command) => admin::block_on(admin::user::run(global, command)),
-        Command::Backup(command) => admin::block_on(crate::backup::run(&command)),
+        Command::User(command) => block_on(admin::user::run(global, command)),
+        Command::Backup(command) => block_on(crate::backup::run(&command)),
         Command::Console(args) => console::run(&global.name_servers()?, &args),
         #[cfg(target_os = "linux")]
         Command::Bench(command) => {
             let local = global
                 .data_root()
-                .and_then(|root| commands::local_broker(&root, global.local.as_deref()));
+                .and_then(|root| local_broker(&root, global.local.as_deref()));
             crate::bench::run(&command, local.ok())
         }
         // `MulticallProgram::pick` handles these commands. They only get here if options come

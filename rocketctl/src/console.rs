@@ -105,7 +105,7 @@ impl ConsoleServer {
     async fn serve(self, name_servers: &str) -> Result<()> {
         let mut config = ClientConfig {
             connect_timeout: CONNECT_TIMEOUT,
-            ..crate::admin::client(name_servers)
+            ..crate::client::client(name_servers)
         };
         if self.settings.sign_in && self.settings.proxy.is_none() {
             // People bring their own users.
@@ -129,7 +129,7 @@ impl ConsoleServer {
         std::thread::Builder::new()
             .name("console".to_owned())
             .spawn(move || {
-                if let Err(error) = crate::admin::block_on(self.serve(&name_servers)) {
+                if let Err(error) = crate::client::block_on(self.serve(&name_servers)) {
                     tracing::error!("the console has ended: {error:#}");
                 }
             })
@@ -161,7 +161,7 @@ pub(crate) fn run(name_servers: &str, args: &ConsoleArgs) -> Result<()> {
             }
         );
     }
-    crate::admin::block_on(async {
+    crate::client::block_on(async {
         // The first process of a container gets only signals that it handles.
         let mut end = signal(SignalKind::terminate())?;
         tokio::select! {

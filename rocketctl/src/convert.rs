@@ -10,7 +10,7 @@ use operator_core::api::{GROUP, MAX_NAME_LENGTH, VERSION};
 use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::{Map, Value, json};
 
-use crate::local::manifest;
+use crate::manifest;
 use crate::output::print;
 
 #[derive(Args, Debug)]

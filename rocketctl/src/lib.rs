@@ -15,14 +15,18 @@ mod backup;
 #[cfg(target_os = "linux")] // epoll and /proc
 mod bench;
 mod cli;
+mod client;
 mod console;
 mod convert;
 mod credentials;
+mod global_args;
 mod kubernetes;
 mod local;
+mod manifest;
 mod message;
 mod mqadmin;
 mod servers;
+mod state;
 
 pub use backup::backup_metrics;
 pub use cli::main;

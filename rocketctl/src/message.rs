@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use admin::{
-    AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues, send_to,
-    unique_id,
+    AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues,
+    select_broker_addr, send_to, unique_id,
 };
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -29,7 +29,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::admin::{admin, route, select_broker_addr};
+use crate::client::admin;
 use crate::output::{OutputFormat, sanitize, time};
 
 const SUSPEND: Duration = Duration::from_secs(15);
@@ -387,7 +387,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
     // messages, it is a mistake.
     let ends = args.from_first && !args.follow && args.count.is_none();
     if ends || args.count.is_some() {
-        route(&consumer.admin, &args.topic).await?;
+        consumer.admin.require_route(&args.topic).await?;
     }
     let printing = print(&consumer, args, ends);
     let result = tokio::select! {
@@ -504,7 +504,7 @@ fn show(message: &MessageExt, format: OutputFormat) -> Result<()> {
 impl CliConsumer {
     /// The queues to read and their brokers: all queues, or those of this member.
     async fn assigned(&self) -> Result<BTreeMap<MessageQueue, String>> {
-        let route = route(&self.admin, &self.topic).await?;
+        let route = self.admin.require_route(&self.topic).await?;
         let mut queues = read_queues(&route, &self.topic);
         if !self.named {
             return Ok(queues);

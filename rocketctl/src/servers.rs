@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::local::state::SUPERVISED;
+use crate::state::SUPERVISED;
 
 /// A program that this one can replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -216,7 +216,7 @@ async fn configuration_and_permissions_are_administered() {
 
     let info = admin.broker_runtime_info(broker).await.unwrap();
     assert!(
-        info.contains_key("brokerVersionDesc") && info.contains_key("putTps"),
+        info.version_desc.is_some() && info.put_tps.is_some(),
         "{info:?}"
     );
     let config = admin.broker_config(broker).await.unwrap();

@@ -176,7 +176,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     node.start();
     until("the member says that its log is another one", async || {
         let info = new.admin.broker_runtime_info(&new.nodes[again].address);
-        let said = info.await.unwrap_or_default().remove("notReady");
+        let said = info.await.unwrap_or_default().not_ready;
         said.is_some_and(|said| said.contains("empty its volume"))
     })
     .await;

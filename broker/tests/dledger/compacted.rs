@@ -67,7 +67,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
             let asked = cluster.admin.delete_expired_commit_log(&node.address);
             asked.await.unwrap();
             let info = cluster.admin.broker_runtime_info(&node.address).await;
-            deleted &= info.unwrap()["commitLogMinOffset"].parse::<i64>().unwrap() > end;
+            deleted &= info.unwrap().commit_log_min_offset.unwrap() > end;
         }
         deleted
     })

@@ -466,7 +466,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
                 .await
                 .unwrap();
             let info = cluster.admin.broker_runtime_info(address).await.unwrap();
-            deleted &= info["commitLogMinOffset"].parse::<i64>().unwrap() > end;
+            deleted &= info.commit_log_min_offset.unwrap() > end;
         }
         deleted
     })

@@ -134,7 +134,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
     let address = slave.address.clone();
     let copied = async || {
         let info = admin.broker_runtime_info(&address).await.ok()?;
-        info.get("commitLogMaxOffset")?.parse::<i64>().ok()
+        info.commit_log_max_offset
     };
     for round in 0..number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
         load.acknowledged(100 + draw.below(400)).await;

@@ -311,7 +311,7 @@ impl MixedCluster {
 
     pub(crate) async fn end_of_log(&self, address: &str) -> Option<i64> {
         let info = self.admin.broker_runtime_info(address).await.ok()?;
-        info.get("commitLogMaxOffset")?.parse().ok()
+        info.commit_log_max_offset
     }
 
     /// Every message of the topic by queue and offset: its body, its position in the log, and its

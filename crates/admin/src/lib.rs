@@ -7,6 +7,7 @@ mod names;
 mod paging;
 mod produce;
 mod roles;
+mod runtime_info;
 mod users;
 
 use std::borrow::Cow;
@@ -35,6 +36,7 @@ pub use self::names::*;
 use self::paging::{PageAssembler, PagingStep, TablePage};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};
 pub use self::roles::{ReplicaRoleInfo, apply_dledger_status, combine};
+pub use self::runtime_info::{BrokerRuntimeInfo, DailyCounts};
 pub use self::users::SignInOutcome;
 
 /// Why a call has no result.
@@ -83,6 +85,10 @@ pub enum AdminError {
     HiddenPassword(String),
     #[error("no name server was given")]
     NoNameServer,
+    #[error("there is no cluster {name}; there is {}", known.join(", "))]
+    ClusterNotFound { name: String, known: Vec<String> },
+    #[error("no broker has the topic {0}")]
+    TopicNotFound(String),
     #[error("{0} of {1} change faster than they can be read; try again later")]
     Unsettled(&'static str, String),
 }
@@ -496,6 +502,37 @@ impl AdminClient {
         }
     }
 
+    /// The route of a topic that must exist.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::TopicNotFound`] if no broker has registered the topic.
+    pub async fn require_route(&self, topic: &str) -> Result<TopicRouteData> {
+        self.topic_route(topic)
+            .await?
+            .ok_or_else(|| AdminError::TopicNotFound(topic.to_owned()))
+    }
+
+    /// The [`masters`] of a cluster, or of all clusters: addresses by broker name.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::ClusterNotFound`] if the name servers do not know the cluster.
+    pub async fn masters(&self, cluster: Option<&str>) -> Result<BTreeMap<String, String>> {
+        let info = self.cluster_info().await?;
+        let mut found = masters(&info.broker_addr_table);
+        if let Some(cluster) = cluster {
+            let Some(names) = info.cluster_addr_table.get(cluster) else {
+                return Err(AdminError::ClusterNotFound {
+                    name: cluster.to_owned(),
+                    known: info.cluster_addr_table.into_keys().collect(),
+                });
+            };
+            found.retain(|name, _| names.contains(name));
+        }
+        Ok(found)
+    }
+
     pub async fn topic_list(&self) -> Result<TopicList> {
         self.name_server_json(RemotingCommand::request(
             request_code::GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
@@ -710,9 +747,10 @@ impl AdminClient {
 
 /// Requests to one broker: configuration and state.
 impl AdminClient {
-    pub async fn broker_runtime_info(&self, broker: &str) -> Result<BTreeMap<String, String>> {
+    /// The state and the statistics of a broker.
+    pub async fn broker_runtime_info(&self, broker: &str) -> Result<BrokerRuntimeInfo> {
         let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
-        Ok(self.json::<KVTable>(broker, request).await?.table)
+        Ok(self.json::<KVTable>(broker, request).await?.table.into())
     }
 
     /// The messages that wait for their delivery time, by topic. Brokers without timers refuse

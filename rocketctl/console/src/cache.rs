@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::{AdminClient, AdminError, masters};
+use admin::{AdminClient, AdminError, BrokerRuntimeInfo, masters};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::*;
@@ -326,7 +326,7 @@ impl ThrottledAdmin {
 /// What a broker says of itself.
 #[derive(Debug, Default)]
 pub(crate) struct BrokerReport {
-    pub(crate) figures: BTreeMap<String, String>,
+    pub(crate) runtime: BrokerRuntimeInfo,
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) election: Option<DLedgerStatus>,
 }
@@ -503,14 +503,14 @@ impl CacheReader {
     pub(crate) async fn report(&self, address: &str, brokers: usize) -> Cached<BrokerReport> {
         let broker = address.to_owned();
         let ask = |admin: AdminClient| async move {
-            let (figures, replication, election) = futures::join!(
+            let (runtime, replication, election) = futures::join!(
                 admin.broker_runtime_info(&broker),
                 admin.ha_status(&broker),
                 admin.dledger_status(&broker),
             );
             // Older brokers do not know the last two requests, and others have no elections.
             Ok(BrokerReport {
-                figures: figures?,
+                runtime: runtime?,
                 replication: replication.ok(),
                 election: election.ok(),
             })

@@ -6,8 +6,8 @@ use admin::AdminClient;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 
-use super::{admin, broker_admin, masters_of};
-use crate::cli::GlobalArgs;
+use crate::client::{admin, broker_admin};
+use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
 #[derive(Subcommand, Debug)]
@@ -55,7 +55,7 @@ impl BrokerSelector {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
         }
-        let masters = masters_of(admin, None).await?;
+        let masters = admin.masters(None).await?;
         let Some(name) = &self.name else {
             return Ok(masters.into_values().collect());
         };
@@ -81,7 +81,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: BrokerCommand) -> Result<(
             let admin = args.which.admin(global)?;
             let mut all = BTreeMap::new();
             for address in args.which.addresses(&admin).await? {
-                let stats = admin.broker_runtime_info(&address).await?;
+                let stats = admin.broker_runtime_info(&address).await?.raw;
                 all.insert(address, stats);
             }
             args.output.show(&all, || show(&all, None))

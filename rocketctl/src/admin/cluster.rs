@@ -5,7 +5,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::{admin, block_on};
+use crate::client::{admin, block_on};
 use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
@@ -75,24 +75,16 @@ async fn brokers(admin: &AdminClient) -> Result<Vec<BrokerRow>> {
                 // If a broker does not answer, the table has only what the name server knows about
                 // it.
                 let stats = admin.broker_runtime_info(address).await.unwrap_or_default();
-                let text = |key: &str| stats.get(key).cloned().unwrap_or_default();
-                let number = |key: &str| {
-                    text(key)
-                        .split_whitespace()
-                        .next()
-                        .and_then(|n| n.parse().ok())
-                        .unwrap_or(0.0)
-                };
                 brokers.push(BrokerRow {
                     cluster: cluster.clone(),
                     broker_name: data.broker_name.clone(),
                     broker_id: *id,
                     address: address.clone(),
-                    version: text("brokerVersionDesc"),
-                    in_tps: number("putTps"),
-                    out_tps: number("getTransferredTps"),
-                    disk_ratio: number("commitLogDiskRatio"),
-                    active: text("brokerActive") != "false" && !stats.is_empty(),
+                    version: stats.version_desc.unwrap_or_default(),
+                    in_tps: stats.put_tps.unwrap_or_default(),
+                    out_tps: stats.get_tps.unwrap_or_default(),
+                    disk_ratio: stats.commit_log_disk_ratio.unwrap_or_default(),
+                    active: stats.active.unwrap_or(!stats.raw.is_empty()),
                 });
             }
         }

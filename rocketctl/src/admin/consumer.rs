@@ -9,7 +9,7 @@ use protocol::body::{ConsumeStats, MessageQueue};
 use protocol::response_code;
 use serde_json::{Value, json};
 
-use super::{admin, masters_of};
+use crate::client::admin;
 use crate::output::{OutputFormat, TextTable, time};
 
 #[derive(Subcommand, Debug)]
@@ -44,7 +44,7 @@ pub(crate) async fn stats(
     topic: Option<&str>,
 ) -> Result<Option<ConsumeStats>> {
     let mut sum: Option<ConsumeStats> = None;
-    for address in masters_of(admin, None).await?.values() {
+    for address in admin.masters(None).await?.values() {
         match admin.consume_stats(address, group, topic).await {
             Ok(stats) => {
                 let sum = sum.get_or_insert_with(ConsumeStats::default);
@@ -113,7 +113,7 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
 }
 
 async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
-    let masters = masters_of(admin, None).await?;
+    let masters = admin.masters(None).await?;
     let mut groups = BTreeSet::new();
     for address in masters.values() {
         groups.extend(

@@ -1,13 +1,13 @@
 //! The commands `message view` and `message query`.
 
-use admin::{AdminClient, MessageExt};
+use admin::{AdminClient, MessageExt, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::TopicRouteData;
 use protocol::message::MessageId;
 use serde_json::{Value, json};
 
-use super::{admin, route, select_broker_addr};
+use crate::client::admin;
 use crate::message::shown_body;
 use crate::output::{OutputFormat, TextTable, sanitize, time};
 
@@ -48,7 +48,7 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             let found = match &args.topic {
                 Some(topic) => query(
                     &admin,
-                    &route(&admin, topic).await?,
+                    &admin.require_route(topic).await?,
                     topic,
                     &args.id,
                     1,
@@ -73,7 +73,7 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             args.output.show(&value(&message), || print(&message))
         }
         MessageCommand::Query(args) => {
-            let route = route(&admin, &args.topic).await?;
+            let route = admin.require_route(&args.topic).await?;
             let found = query(&admin, &route, &args.topic, &args.key, args.max, false).await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
 
-use super::{admin, masters_of, route};
+use crate::client::admin;
 use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
@@ -78,7 +78,8 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
             check_name(&args.topic)?;
             let masters: Vec<String> = match &args.broker {
                 Some(address) => vec![address.clone()],
-                None => masters_of(&admin, args.cluster.as_deref())
+                None => admin
+                    .masters(args.cluster.as_deref())
                     .await?
                     .into_values()
                     .collect(),
@@ -123,7 +124,7 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                 .show(&topics, || topics.iter().for_each(|t| say!("{t}")))
         }
         TopicCommand::Route(args) => {
-            let route = route(&admin, &args.topic).await?;
+            let route = admin.require_route(&args.topic).await?;
             args.output.show(&route, || {
                 let mut table = TextTable::new([
                     "BROKER",
@@ -162,7 +163,7 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
             })
         }
         TopicCommand::Delete(args) => {
-            let masters = masters_of(&admin, args.cluster.as_deref()).await?;
+            let masters = admin.masters(args.cluster.as_deref()).await?;
             // The brokers come first, because a broker that still has the topic would register it
             // again.
             for address in masters.values() {

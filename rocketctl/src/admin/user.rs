@@ -9,8 +9,8 @@ use clap::{Args, Subcommand};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use serde_json::json;
 
-use super::{admin, broker_admin, masters_of};
-use crate::cli::GlobalArgs;
+use crate::client::{admin, broker_admin};
+use crate::global_args::GlobalArgs;
 use crate::output::{OutputFormat, TextTable};
 
 #[derive(Subcommand, Debug)]
@@ -89,7 +89,7 @@ async fn masters(
         return Ok((broker_admin(address), vec![address.clone()]));
     }
     let admin = admin(&global.name_servers()?);
-    let masters = masters_of(&admin, target.cluster.as_deref()).await?;
+    let masters = admin.masters(target.cluster.as_deref()).await?;
     if masters.is_empty() {
         bail!("no master is registered")
     } else {

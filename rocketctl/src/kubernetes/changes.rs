@@ -10,7 +10,7 @@ use operator_core::build::{ClusterObjects, DYNAMIC_MARK};
 use operator_core::plan::desired_pods;
 use serde_json::Value;
 
-use crate::local::manifest::{self, ClusterManifest};
+use crate::manifest::{self, ClusterManifest};
 
 /// Prints the changes. `running` returns the RocketCluster of this name, if there is one.
 pub(super) fn show(file: &Path, running: impl Fn(&str) -> Result<Option<Value>>) -> Result<()> {

@@ -15,17 +15,18 @@ use clap::Args;
 use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::manifest::{self, ClusterManifest};
-use super::plan::ConfiguredRole;
 use super::roles::broker_roles;
 use super::scale_in;
-use super::state::{
-    ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, running, select,
-};
 use super::supervisor::{self, Supervisor, prepare};
-use crate::admin::{block_on, cluster};
+use crate::admin::cluster;
+use crate::client::block_on;
 use crate::console::ConsoleServer;
+use crate::manifest::{self, ClusterManifest};
 use crate::output::{Colour, OutputFormat, TextTable, coloured, format_duration};
+use crate::state::{
+    ClusterDir, ClusterPhase, ConfiguredRole, DataRoot, LocalClusterState, PodPhase, PodState,
+    select,
+};
 
 /// Interval in which the state file of another process is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -798,16 +799,4 @@ fn print_lines(prefix: &str, text: &str) {
     for line in text.lines() {
         say!("{prefix}{line}");
     }
-}
-
-/// The name servers for a command without -n: those of the running local cluster.
-pub(crate) fn local_name_servers(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
-    Ok(running(root, cluster)?.1.name_servers.join(";"))
-}
-
-/// The broker for a command without an address: the first one of the running local cluster.
-pub(crate) fn local_broker(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
-    let state = running(root, cluster)?.1;
-    let broker = state.pods.into_iter().find(|p| p.program == "mqbroker");
-    Ok(broker.context("the local cluster has no broker")?.address)
 }

@@ -17,10 +17,10 @@ use operator_core::build::{
 };
 use operator_core::plan::ObservedPod;
 use operator_core::security::{PasswordRotation, TlsSettings};
-use serde::{Deserialize, Serialize};
 
-use super::network::{FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddresses};
-use super::secrets::{self, SecretMap};
+use crate::state::ConfiguredRole;
+use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddresses};
+use crate::state::secrets::{self, SecretMap};
 
 /// The default of Kubernetes.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -46,15 +46,6 @@ impl ServerKind {
             Self::Broker => "mqbroker",
         }
     }
-}
-
-/// The role that a broker has according to its file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ConfiguredRole {
-    Master,
-    Slave,
-    /// Member of a dledger group.
-    Elected,
 }
 
 /// One process with everything that it needs.
@@ -660,8 +651,8 @@ fn hosts(services: &[Service], placed: &[PlacedPod<'_>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::manifest;
     use super::*;
+    use crate::manifest;
 
     fn planned(spec: &str, network: LoopbackNetwork) -> LocalPlan {
         let text = format!(

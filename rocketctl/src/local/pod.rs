@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::LocalPod;
-use super::state::{PodPhase, SUPERVISED};
 use super::supervisor::StatusStore;
+use crate::state::{PodPhase, SUPERVISED};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -125,7 +125,7 @@ fn start(pod: &LocalPod) -> Result<Child> {
             .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     for (path, text) in &pod.files {
-        super::state::replace(path, text.as_bytes())
+        crate::state::replace(path, text.as_bytes())
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     if fs::metadata(&pod.log).is_ok_and(|m| m.len() > MAX_LOG) {

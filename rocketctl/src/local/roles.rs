@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn admin(name_servers: &str) -> AdminClient {
     let config = ClientConfig {
         connect_timeout: TIMEOUT,
-        ..crate::admin::client(name_servers)
+        ..crate::client::client(name_servers)
     };
     AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT)
 }
@@ -39,7 +39,7 @@ pub(crate) async fn broker_roles(
         .collect();
     let ends = join_all(addresses.into_iter().map(async |address| {
         let stats = admin.broker_runtime_info(address).await.ok()?;
-        let end: u64 = stats.get("commitLogMaxOffset")?.parse().ok()?;
+        let end = u64::try_from(stats.commit_log_max_offset?).ok()?;
         Some((address.clone(), end))
     }));
     let said = join_all(members.iter().map(async |address| {

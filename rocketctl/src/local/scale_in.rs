@@ -21,10 +21,9 @@ use operator_core::status::{SCALE_IN_REMEDY, removal};
 use operator_core::validate::{GroupCloseReason, ValidatedCluster};
 use protocol::constants::ORDER_TOPIC_CONFIG;
 
-use super::manifest::ClusterManifest;
 use super::roles::admin;
-use super::state::{LocalClusterState, PodPhase};
-use crate::admin::masters_of;
+use crate::manifest::ClusterManifest;
+use crate::state::{LocalClusterState, PodPhase};
 
 /// Pause between two looks at the brokers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -102,7 +101,7 @@ async fn query_masters(
     wanted: &ValidatedCluster,
     state: &LocalClusterState,
 ) -> BTreeMap<String, MasterReport> {
-    let masters = masters_of(admin, None).await.unwrap_or_default();
+    let masters = admin.masters(None).await.unwrap_or_default();
     let mut all = BTreeMap::new();
     for address in masters.into_values() {
         let pod = state.pods.iter().find(|pod| pod.address == address);
@@ -233,10 +232,10 @@ mod tests {
 
     use operator_core::plan::scaling::QUIET_MS;
 
-    use super::super::manifest;
-    use super::super::secrets::ClusterAccess;
-    use super::super::state::{ClusterPhase, PodState};
     use super::*;
+    use crate::manifest;
+    use crate::state::secrets::ClusterAccess;
+    use crate::state::{ClusterPhase, PodState};
 
     fn cluster(groups: i32) -> ClusterManifest {
         let text = format!(

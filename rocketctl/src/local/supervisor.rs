@@ -17,15 +17,16 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::manifest::{self, ClusterManifest};
-use super::network::{self, PodAddresses};
-use super::plan::{self, ConfiguredRole, LocalPlan, LocalPod, ServerKind};
+use super::plan::{self, LocalPlan, LocalPod, ServerKind};
 use super::pod::{DesiredPodState, supervise};
-use super::secrets::{self, ClusterAccess, SecretMap};
-use super::state::{
-    ClusterDir, ClusterPhase, DataRoot, LocalClusterState, PodPhase, PodState, SupervisorLock,
-};
 use super::{members, roles};
+use crate::manifest::{self, ClusterManifest};
+use crate::state::network::{self, PodAddresses};
+use crate::state::secrets::{self, ClusterAccess, SecretMap};
+use crate::state::{
+    ClusterDir, ClusterPhase, ConfiguredRole, DataRoot, LocalClusterState, PodPhase, PodState,
+    SupervisorLock,
+};
 
 /// The state of all pods. Tasks can wait for a change, and every change is also written to
 /// `state.json`.

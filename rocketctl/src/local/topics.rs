@@ -2,46 +2,17 @@
 //! when the file is applied, by the same rules as on Kubernetes. Users that are no longer in the
 //! file are deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{
-    self, BrokerGroupMetadata, DesiredMetadata, MetadataKind, MetadataResource,
-};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use operator_core::topics::{self, BrokerGroupMetadata, MetadataKind};
 
-use super::secrets::SecretMap;
-use crate::admin::{admin, masters_of};
-
-/// The topics, consumer groups and users of a file.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ManifestMetadata {
-    topics: Vec<DesiredMetadata>,
-    groups: Vec<DesiredMetadata>,
-    users: Vec<DesiredMetadata>,
-}
+use crate::client::admin;
+use crate::manifest::ManifestMetadata;
+use crate::state::secrets::SecretMap;
 
 impl ManifestMetadata {
-    /// Reads the checked objects that belong to this cluster.
-    pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, String> {
-        Ok(Self {
-            topics: declarations::<RocketTopic>(cluster, "RocketTopic", objects)?,
-            groups: declarations::<RocketConsumerGroup>(cluster, "RocketConsumerGroup", objects)?,
-            users: declarations::<RocketUser>(cluster, "RocketUser", objects)?,
-        })
-    }
-
-    /// The names of the users, by Secret.
-    pub(super) fn users(&self) -> BTreeMap<String, String> {
-        self.users
-            .iter()
-            .filter_map(|user| Some((user.secret.clone()?, user.name.clone())))
-            .collect()
-    }
-
     /// Creates them on all masters, or changes them. The error names the first one that a broker
     /// refuses. `secrets` has the users' passwords and the Secret `admin` of the first user, and
     /// `gone` the names of users to delete.
@@ -89,7 +60,7 @@ impl ManifestMetadata {
                 MetadataKind::User => admin::MetadataKind::Users,
             };
             let admin = admin(name_servers);
-            let masters = masters_of(&admin, None).await?;
+            let masters = admin.masters(None).await?;
             let names: BTreeSet<&str> = declarations
                 .iter()
                 .map(|d| &d.name)
@@ -124,37 +95,4 @@ impl ManifestMetadata {
         }
         Ok(())
     }
-}
-
-/// Objects that name another cluster than the one of the file, each as a problem.
-pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
-    objects
-        .iter()
-        .filter(|object| object["spec"]["cluster"] != cluster)
-        .map(|object| {
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            format!(
-                "{} {}: spec.cluster: there is no RocketCluster {} in this file, only {cluster}",
-                text(&object["kind"]),
-                text(&object["metadata"]["name"]),
-                text(&object["spec"]["cluster"]),
-            )
-        })
-        .collect()
-}
-
-fn declarations<K: MetadataResource + DeserializeOwned>(
-    cluster: &str,
-    kind: &str,
-    objects: &[Value],
-) -> Result<Vec<DesiredMetadata>, String> {
-    let own = objects.iter().filter(|object| object["kind"] == kind);
-    let mut found = Vec::new();
-    for object in own {
-        let read: K = serde_json::from_value(object.clone()).map_err(|e| format!("{kind}: {e}"))?;
-        if read.cluster() == cluster {
-            found.push(read.declaration());
-        }
-    }
-    Ok(found)
 }

@@ -14,7 +14,6 @@ use super::java::{self, MqadminTable, TableLayout};
 use super::topic::{groups_of, is_retry_or_dlq};
 use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, flag, repeat, required, value};
 use crate::admin::consumer::stats;
-use crate::admin::{masters_of, route};
 
 const ANY_CLUSTER: super::OptionSpec = value(
     'c',
@@ -154,7 +153,7 @@ async fn groups(
     cluster: &str,
 ) -> Result<Vec<(Option<String>, Vec<String>)>> {
     // This is an error if the cluster does not exist.
-    masters_of(&call.admin, Some(cluster)).await?;
+    call.admin.masters(Some(cluster)).await?;
     let info = call.admin.cluster_info().await?;
     let brokers = info
         .broker_addr_table
@@ -173,12 +172,12 @@ async fn status(call: CommandContext) -> Result<()> {
     if let Some(address) = call.get("brokerAddr") {
         all.insert(
             address.to_owned(),
-            call.admin.broker_runtime_info(address).await?,
+            call.admin.broker_runtime_info(address).await?.raw,
         );
     } else {
         for (master, slaves) in groups(&call, call.require("clusterName")).await? {
             for address in master.into_iter().chain(slaves) {
-                let stats = call.admin.broker_runtime_info(&address).await?;
+                let stats = call.admin.broker_runtime_info(&address).await?.raw;
                 all.insert(address, stats);
             }
         }
@@ -348,7 +347,9 @@ enum CleanupTarget {
 async fn clean(call: CommandContext, work: CleanupTarget) -> Result<()> {
     let addresses = match call.get("brokerAddr") {
         Some(address) => vec![address.to_owned()],
-        None => masters_of(&call.admin, call.get("cluster"))
+        None => call
+            .admin
+            .masters(call.get("cluster"))
             .await?
             .into_values()
             .collect(),
@@ -585,7 +586,7 @@ async fn replication(call: CommandContext) -> Result<()> {
 
 /// The address of a master that has the topic.
 pub(super) async fn master_of(call: &CommandContext, topic: &str) -> Result<String> {
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let masters = route
         .broker_datas
         .iter()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use admin::BrokerRuntimeInfo;
 use anyhow::{Result, bail};
 use futures::future::join_all;
 use protocol::body::ClusterInfo;
@@ -91,14 +92,6 @@ impl BrokerRuntimeStats {
             .unwrap_or(0.0)
     }
 
-    fn between(&self, since: &str, until: &str) -> i64 {
-        let count = |key| self.0.get(key).and_then(|v| v.parse::<i64>().ok());
-        match (count(since), count(until)) {
-            (Some(since), Some(until)) => until - since,
-            _ => 0,
-        }
-    }
-
     fn load(&self, tps: &str, pools: &[&str]) -> String {
         let pools: Vec<String> = pools
             .iter()
@@ -120,17 +113,6 @@ impl BrokerRuntimeStats {
             self.number("timerEnqueueTps"),
             self.number("timerDequeueTps"),
         )
-    }
-
-    fn hours(&self, now_ms: i64) -> f64 {
-        match self
-            .0
-            .get("earliestMessageTimeStamp")
-            .and_then(|v| v.parse::<i64>().ok())
-        {
-            Some(earliest) => (now_ms - earliest) as f64 / 3_600_000.0,
-            None => 0.0,
-        }
     }
 }
 
@@ -176,36 +158,36 @@ async fn list(call: CommandContext) -> Result<()> {
         let mut listing = MqadminTable::new(if more { &TOTALS } else { &LOAD });
         let now = java::parse_time("now")?;
         for ((cluster, name, id, address), response) in members.into_iter().zip(responses) {
-            let stats = BrokerRuntimeStats(response.unwrap_or_else(|error| {
+            let info = response.unwrap_or_else(|error| {
                 eprintln!("mqadmin: {error}");
-                BTreeMap::new()
-            }));
+                BrokerRuntimeInfo::default()
+            });
             if more {
-                let [yesterday, today, until] = ["YesterdayMorning", "TodayMorning", "TodayNow"]
-                    .map(|at| (format!("msgPutTotal{at}"), format!("msgGetTotal{at}")));
                 listing.row([
                     json!(cluster),
                     json!(name),
-                    json!(stats.between(&yesterday.0, &today.0)),
-                    json!(stats.between(&yesterday.1, &today.1)),
-                    json!(stats.between(&today.0, &until.0)),
-                    json!(stats.between(&today.1, &until.1)),
+                    json!(info.put_counts.yesterday.unwrap_or(0)),
+                    json!(info.get_counts.yesterday.unwrap_or(0)),
+                    json!(info.put_counts.today.unwrap_or(0)),
+                    json!(info.get_counts.today.unwrap_or(0)),
                 ]);
                 continue;
             }
+            let stats = BrokerRuntimeStats(info.raw);
+            let age_ms = info.earliest_message_timestamp.map_or(0, |at| now - at);
             listing.row([
                 json!(cluster),
                 json!(name),
                 json!(id),
                 json!(address),
-                json!(stats.text("brokerVersionDesc", "")),
+                json!(info.version_desc.unwrap_or_default()),
                 json!(stats.load("putTps", &["send"])),
                 json!(stats.load("getTransferredTps", &["pull", "ack"])),
                 json!(stats.timer()),
                 json!(stats.text("pageCacheLockTimeMills", "")),
-                json!(format!("{:.2}", stats.hours(now))),
-                json!(format!("{:.4}", stats.number("commitLogDiskRatio"))),
-                json!(stats.text("brokerActive", "false") == "true"),
+                json!(format!("{:.2}", age_ms as f64 / 3_600_000.0)),
+                json!(format!("{:.4}", info.commit_log_disk_ratio.unwrap_or(0.0))),
+                json!(info.active == Some(true)),
             ]);
         }
         call.show(&listing)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::consumer_lag;
+use admin::{consumer_lag, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     Connection, ConsumeStats, ConsumeType, ConsumerConnection, ConsumerRunningInfo, MessageModel,
@@ -19,7 +19,6 @@ use super::{
     required, value,
 };
 use crate::admin::consumer::stats;
-use crate::admin::{route, select_broker_addr};
 
 const GROUP: super::OptionSpec = required('g', "consumerGroup", "Consumer group");
 const GROUP_NAME: super::OptionSpec = required('g', "groupName", "Consumer group");
@@ -569,7 +568,7 @@ pub(super) async fn connection(call: &CommandContext, group: &str) -> Result<Con
     let brokers = match call.matches.try_get_one::<String>("brokerAddr") {
         Ok(Some(address)) => vec![address.trim().to_owned()],
         _ => {
-            let retries = route(&call.admin, &format!("%RETRY%{group}")).await;
+            let retries = call.admin.require_route(&format!("%RETRY%{group}")).await;
             let retries =
                 retries.with_context(|| format!("no broker knows the consumer group {group}"))?;
             retries
@@ -598,7 +597,7 @@ pub(super) async fn running_info(
     client: &str,
     jstack: bool,
 ) -> Result<ConsumerRunningInfo> {
-    let retries = route(&call.admin, &format!("%RETRY%{group}")).await?;
+    let retries = call.admin.require_route(&format!("%RETRY%{group}")).await?;
     let mut failure = None;
     for broker in &retries.broker_datas {
         let Some(address) = select_broker_addr(&retries, &broker.broker_name) else {
@@ -894,7 +893,7 @@ const PRODUCERS: TableLayout = TableLayout {
 
 async fn producers(call: CommandContext) -> Result<()> {
     let (group, topic) = (call.require("producerGroup"), call.require("topic"));
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let mut listing = MqadminTable::new(&PRODUCERS);
     // A new producer may not be connected to every broker yet.
     for address in route

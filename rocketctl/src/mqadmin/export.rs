@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 
 use super::topic::is_retry_or_dlq;
 use super::{CommandContext, MqadminCommand, flag, java, required, value};
-use crate::admin::masters_of;
 
 const EXPORT_DIR: super::OptionSpec = value(
     'f',
@@ -117,10 +116,7 @@ async fn metadata(call: CommandContext) -> Result<()> {
     }
     let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
     let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
-    for address in masters_of(&call.admin, call.get("clusterName"))
-        .await?
-        .values()
-    {
+    for address in call.admin.masters(call.get("clusterName")).await?.values() {
         for (name, mut topic) in topics(&call, address, special).await? {
             if let Some(before) = all_topics.get(&name) {
                 topic.read_queue_nums += before.read_queue_nums;
@@ -170,7 +166,7 @@ async fn configs(call: CommandContext) -> Result<()> {
         "autoCreateSubscriptionGroup",
     ];
     let cluster = call.get("clusterName");
-    let masters = masters_of(&call.admin, cluster).await?;
+    let masters = call.admin.masters(cluster).await?;
     let mut configs = BTreeMap::new();
     for (name, address) in &masters {
         let mut values = call.admin.broker_config(address).await?.values;
@@ -198,19 +194,8 @@ async fn metrics(call: CommandContext) -> Result<()> {
     let mut report = BTreeMap::new();
     let mut tps: BTreeMap<&str, f64> = BTreeMap::new();
     let mut days: BTreeMap<&str, i64> = BTreeMap::new();
-    for (name, address) in masters_of(&call.admin, call.get("clusterName")).await? {
+    for (name, address) in call.admin.masters(call.get("clusterName")).await? {
         let stats = call.admin.broker_runtime_info(&address).await?;
-        let number = |key: &str| -> f64 {
-            stats
-                .get(key)
-                .and_then(|value| value.split_whitespace().next())
-                .and_then(|number| number.parse().ok())
-                .unwrap_or(0.0)
-        };
-        let yesterday = |kind: &str| {
-            (number(&format!("msg{kind}TotalTodayMorning"))
-                - number(&format!("msg{kind}TotalYesterdayMorning"))) as i64
-        };
         // A broker without transactions or delayed messages has no such statistics.
         let mut special = BTreeMap::new();
         for (kind, topic) in [
@@ -231,14 +216,20 @@ async fn metrics(call: CommandContext) -> Result<()> {
             );
         }
         let rates = [
-            ("normalInTps", number("putTps")),
-            ("normalOutTps", number("getTransferredTps")),
+            ("normalInTps", stats.put_tps.unwrap_or_default()),
+            ("normalOutTps", stats.get_tps.unwrap_or_default()),
             ("transInTps", special["trans"].0),
             ("scheduleInTps", special["schedule"].0),
         ];
         let counts = [
-            ("normalOneDayInNum", yesterday("Put")),
-            ("normalOneDayOutNum", yesterday("Get")),
+            (
+                "normalOneDayInNum",
+                stats.put_counts.yesterday.unwrap_or_default(),
+            ),
+            (
+                "normalOneDayOutNum",
+                stats.get_counts.yesterday.unwrap_or_default(),
+            ),
             ("transOneDayInNum", special["trans"].1),
             ("scheduleOneDayInNum", special["schedule"].1),
         ];
@@ -261,7 +252,7 @@ async fn metrics(call: CommandContext) -> Result<()> {
                 format!("{language}%{}", version_name(member.version))
             }));
         }
-        let shown = |key: &str| stats.get(key).cloned();
+        let shown = |key: &str| stats.raw.get(key).cloned();
         let value = json!({
             "runtimeEnv": {"totalMemKBytes": shown("totalMemKBytes")},
             "runtimeQuota": {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{MessageExt, track_type};
+use admin::{MessageExt, select_broker_addr, track_type};
 use anyhow::{Context, Result, bail};
 use protocol::body::{ConsumeType, MessageQueue, PERM_READ, TopicRouteData};
 use protocol::header::PullMessageResponseHeader;
@@ -15,7 +15,6 @@ use super::produce::MqadminProducer;
 use super::topic::groups_of;
 use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, broker, flag, required, value};
 use crate::admin::message::{query, value as as_json};
-use crate::admin::{route, select_broker_addr};
 use crate::message::shown_body;
 
 const BEGIN: super::OptionSpec = value(
@@ -343,7 +342,8 @@ fn utf8(charset: Option<&str>) -> Result<()> {
 /// The route of the topic, or of the topic that `--cluster` names instead.
 async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let other = call.matches.try_get_one::<String>("cluster").ok().flatten();
-    route(&call.admin, other.map_or(topic, |other| other.trim())).await
+    let routed = other.map_or(topic, |other| other.trim());
+    Ok(call.admin.require_route(routed).await?)
 }
 
 /// Finds a message by its unique id or by its offset id.
@@ -529,7 +529,7 @@ async fn by_unique_key(call: CommandContext) -> Result<()> {
 
 async fn by_offset(call: CommandContext) -> Result<()> {
     let (topic, name) = (call.require("topic"), call.require("brokerName"));
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let queue_id: i32 = call.number("queueId")?.unwrap_or_default();
     let offset: i64 = call.number("offset")?.unwrap_or_default();
     let address = select_broker_addr(&route, name)
@@ -593,7 +593,7 @@ const TRACE: &str = "%-10s %-20s %-20s %-20s %-10s %-10s";
 async fn trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or("RMQ_SYS_TRACE_TOPIC");
     let id = call.require("msgId");
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let mut found = query(
         &call.admin,
         &route,
@@ -775,7 +775,10 @@ async fn print(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     utf8(call.get("charsetName"))?;
     let body = call.parse_bool("printBody").unwrap_or(true);
-    let route = route(&call.admin, call.get("lmqParentTopic").unwrap_or(topic)).await?;
+    let route = call
+        .admin
+        .require_route(call.get("lmqParentTopic").unwrap_or(topic))
+        .await?;
     let table = call.output == crate::output::OutputFormat::Table;
     let mut all = Vec::new();
     for (queue, address) in queues(&route, topic) {
@@ -829,7 +832,7 @@ async fn print(call: CommandContext) -> Result<()> {
 async fn print_queue(call: CommandContext) -> Result<()> {
     let (topic, name) = (call.require("topic"), call.require("brokerName"));
     utf8(call.get("charsetName"))?;
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let address = select_broker_addr(&route, name)
         .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
     let queue = MessageQueue::new(topic, name, call.number("queueId")?.unwrap_or_default());
@@ -880,7 +883,7 @@ async fn consume(call: CommandContext) -> Result<()> {
     if offset.is_some() && queue_id.is_none() {
         bail!("--offset is one of a single queue: give --queueId, too");
     }
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let chosen: Vec<_> = queues(&route, topic)
         .into_iter()
         .filter(|(queue, _)| {

@@ -30,7 +30,7 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, FromArgMatches as _}
 use remoting::RemotingClient;
 
 use self::java::MqadminTable;
-use crate::cli::GlobalArgs;
+use crate::global_args::GlobalArgs;
 use crate::output::OutputFormat;
 
 type CommandFuture = Pin<Box<dyn Future<Output = Result<()>>>>;
@@ -241,7 +241,7 @@ impl CommandContext {
         let Some(cluster) = self.get(cluster) else {
             bail!("expected --{broker} or --{cluster}")
         };
-        let masters = crate::admin::masters_of(&self.admin, Some(cluster)).await?;
+        let masters = self.admin.masters(Some(cluster)).await?;
         if masters.is_empty() {
             bail!("cluster {cluster} has no master now");
         }
@@ -372,7 +372,7 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
 pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     let ParsedCommand { command, matches } = line;
     let global = GlobalArgs::from_arg_matches(&matches)?;
-    crate::admin::connect_as(global.identity()?);
+    crate::client::connect_as(global.identity()?);
     // Commands for a single broker do not need a name server.
     let name_servers = global.name_servers();
     let output = if command.shows {
@@ -380,10 +380,10 @@ pub(crate) fn run(line: ParsedCommand) -> Result<()> {
     } else {
         OutputFormat::Table
     };
-    let result = crate::admin::block_on(async {
+    let result = crate::client::block_on(async {
         let broker = matches.try_get_one::<String>(BROKER.long).ok().flatten();
         let name_servers = name_servers.as_deref().unwrap_or_default();
-        let config = crate::admin::client(broker.map_or(name_servers, |address| address.trim()));
+        let config = crate::client::client(broker.map_or(name_servers, |address| address.trim()));
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
         (command.run)(CommandContext {
             matches,

@@ -1,5 +1,6 @@
 //! Commands for the offsets of consumer groups.
 
+use admin::select_broker_addr;
 use anyhow::{Context, Result, bail};
 use protocol::body::MessageQueue;
 use protocol::response_code::CONSUMER_NOT_ONLINE;
@@ -8,7 +9,6 @@ use serde_json::json;
 use super::consumer::consume_stats;
 use super::java::{self, MqadminTable, TableLayout};
 use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, required, value};
-use crate::admin::{route, select_broker_addr};
 
 const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
 const FORCE: super::OptionSpec = value('f', "force", "false: only back, never forward");
@@ -104,7 +104,10 @@ async fn reset(
 ) -> Result<(MqadminTable, bool)> {
     let (group, topic) = (call.require("group"), call.require("topic"));
     let force = call.parse_bool("force").unwrap_or(true);
-    let route = route(&call.admin, call.get("cluster").unwrap_or(topic)).await?;
+    let route = call
+        .admin
+        .require_route(call.get("cluster").unwrap_or(topic))
+        .await?;
     let only = call.matches.try_get_one::<String>("broker").ok().flatten();
     let mut brokers: Vec<(&str, String)> = route
         .broker_datas
@@ -253,9 +256,9 @@ async fn copy(call: CommandContext) -> Result<()> {
         call.require("destGroup"),
         call.require("topic"),
     );
-    let has_consumed = route(&call.admin, &format!("%RETRY%{from}")).await;
+    let has_consumed = call.admin.require_route(&format!("%RETRY%{from}")).await;
     has_consumed.with_context(|| format!("no consumer has ever been in the group {from}"))?;
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let stats = consume_stats(&call, from, Some(topic)).await?;
     let known: Vec<_> = stats
         .offset_table

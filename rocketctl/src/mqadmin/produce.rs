@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use admin::{AdminClient, MessageExt, SendResult, send_to, unique_id};
+use admin::{AdminClient, MessageExt, SendResult, select_broker_addr, send_to, unique_id};
 use anyhow::{Context, Result, bail};
 use protocol::body::MessageQueue;
 use protocol::message::{property, push_property};
@@ -11,7 +11,6 @@ use serde_json::json;
 
 use super::java::{self, MqadminTable, TableLayout};
 use super::{CommandContext, MqadminCommand, TOPIC, required, value};
-use crate::admin::{route, select_broker_addr};
 use crate::message::writable_queues;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -167,7 +166,7 @@ async fn send(call: CommandContext) -> Result<()> {
     let (queue, address) = match (broker, queue_id) {
         // A producer does not choose read-only queues, but a named queue is used anyway.
         (Some(name), Some(id)) => {
-            let route = route(&call.admin, topic).await?;
+            let route = call.admin.require_route(topic).await?;
             let address = select_broker_addr(&route, name)
                 .with_context(|| format!("{topic} has no queue on a broker {name}"))?;
             (MessageQueue::new(topic, name, id), address)

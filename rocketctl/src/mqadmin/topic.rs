@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin::select_broker_addr;
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
@@ -13,7 +14,6 @@ use super::java::{self, MqadminTable, TableLayout};
 use super::{
     BROKER, CLUSTER, CommandContext, MqadminCommand, ROUTE_OF, TOPIC, flag, required, value,
 };
-use crate::admin::{route, select_broker_addr};
 use crate::message::allocate;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
@@ -247,10 +247,7 @@ pub(super) async fn delete_everywhere(
     cluster: &str,
     topic: &str,
 ) -> Result<()> {
-    for address in crate::admin::masters_of(&call.admin, Some(cluster))
-        .await?
-        .values()
-    {
+    for address in call.admin.masters(Some(cluster)).await?.values() {
         call.admin.delete_topic_in_broker(address, topic).await?;
     }
     Ok(call
@@ -270,7 +267,7 @@ async fn delete(call: CommandContext) -> Result<()> {
 async fn update_perm(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.number("perm")?.unwrap_or_default();
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let broker = call.get("brokerAddr");
     for address in call.masters("brokerAddr", "clusterName").await? {
         let data = route
@@ -326,7 +323,7 @@ const ROUTE: TableLayout = TableLayout {
 };
 
 async fn show_route(call: CommandContext) -> Result<()> {
-    let route = route(&call.admin, call.require("topic")).await?;
+    let route = call.admin.require_route(call.require("topic")).await?;
     if !call.has("list") {
         return call.output.print(&route);
     }
@@ -387,7 +384,10 @@ const STATUS: TableLayout = TableLayout {
 
 async fn status(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let route = route(&call.admin, call.get("cluster").unwrap_or(topic)).await?;
+    let route = call
+        .admin
+        .require_route(call.get("cluster").unwrap_or(topic))
+        .await?;
     let mut listing = MqadminTable::new(&STATUS);
     let mut tps = 0.0;
     let mut names: Vec<&str> = route
@@ -432,7 +432,7 @@ fn clusters_of(route: &TopicRouteData) -> BTreeSet<&str> {
 }
 
 async fn clusters(call: CommandContext) -> Result<()> {
-    let route = route(&call.admin, call.require("topic")).await?;
+    let route = call.admin.require_route(call.require("topic")).await?;
     let names = clusters_of(&route);
     call.output
         .show(&names, || names.iter().for_each(|name| say!("{name}")))
@@ -502,7 +502,7 @@ async fn list(call: CommandContext) -> Result<()> {
 
 async fn allocate_queues(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
-    let route = route(&call.admin, topic).await?;
+    let route = call.admin.require_route(topic).await?;
     let readable = route
         .queue_datas
         .iter()

@@ -55,20 +55,6 @@ pub(crate) struct BrokerRow {
     pub(crate) answers: bool,
 }
 
-/// The figures of a broker, which are all text.
-struct BrokerRuntimeStats<'a>(&'a BTreeMap<String, String>);
-
-impl BrokerRuntimeStats<'_> {
-    /// The first number. Rates have three: for 10 seconds, one minute and ten minutes.
-    fn number<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
-        self.0.get(key)?.split_whitespace().next()?.parse().ok()
-    }
-
-    fn since(&self, now: &str, before: &str) -> Option<i64> {
-        Some(self.number::<i64>(now)? - self.number::<i64>(before)?)
-    }
-}
-
 fn broker(
     id: i64,
     address: &str,
@@ -84,22 +70,23 @@ fn broker(
             ..BrokerRow::default()
         };
     };
-    let figures = BrokerRuntimeStats(&report.figures);
+    let runtime = &report.runtime;
     BrokerRow {
         id,
         address: address.to_owned(),
         standing,
-        version: report.figures.get("brokerVersionDesc").cloned(),
-        in_per_second: figures.number("putTps"),
-        out_per_second: figures.number("getTransferredTps"),
-        in_today: figures.since("msgPutTotalTodayNow", "msgPutTotalTodayMorning"),
-        out_today: figures.since("msgGetTotalTodayNow", "msgGetTotalTodayMorning"),
-        disk_ratio: figures.number("commitLogDiskRatio"),
-        log_bytes: figures.since("commitLogMaxOffset", "commitLogMinOffset"),
-        oldest_message_ms: figures
-            .number("earliestMessageTimeStamp")
-            .filter(|at| *at > 0),
-        started_ms: figures.number("bootTimestamp"),
+        version: runtime.product_version(),
+        in_per_second: runtime.put_tps,
+        out_per_second: runtime.get_tps,
+        in_today: runtime.put_counts.today,
+        out_today: runtime.get_counts.today,
+        disk_ratio: runtime.commit_log_disk_ratio,
+        log_bytes: runtime
+            .commit_log_max_offset
+            .zip(runtime.commit_log_min_offset)
+            .map(|(max, min)| max - min.max(0)),
+        oldest_message_ms: runtime.earliest_message_timestamp.filter(|at| *at > 0),
+        started_ms: runtime.boot_timestamp,
         failure: None,
         answers: true,
     }
@@ -118,7 +105,7 @@ pub(crate) fn page(
             .flat_map(|group| group.broker_addrs.values())
     };
     let ends = addresses().filter_map(|address| {
-        let end = BrokerRuntimeStats(&answered(address)?.figures).number("commitLogMaxOffset")?;
+        let end = u64::try_from(answered(address)?.runtime.commit_log_max_offset?).ok()?;
         Some((address.clone(), end))
     });
     let elections = addresses()
@@ -204,14 +191,13 @@ mod tests {
                 "b": {"brokerName": "b", "cluster": "c", "brokerAddrs": {"0": "n:1"}}}}"#,
         )
         .unwrap();
-        let figures = [
+        let values = [
             ("putTps", "12.5 3 1"),
             ("commitLogMaxOffset", "9007199254740993"),
             ("commitLogMinOffset", "0"),
         ];
         let report = BrokerReport {
-            figures: figures
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            runtime: BTreeMap::from(values.map(|(key, value)| (key.to_owned(), value.to_owned())))
                 .into(),
             ..BrokerReport::default()
         };

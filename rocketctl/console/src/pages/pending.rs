@@ -131,7 +131,8 @@ fn waiting(report: &BrokerReport, held: &PendingMessageStats) -> impl Iterator<I
             let level = u32::try_from(queue.queue_id).ok()? + 1;
             let key = format!("scheduleMessageOffset_{level}");
             let delivered = report
-                .figures
+                .runtime
+                .raw
                 .get(&key)
                 .and_then(|value| value.split(',').next())
                 .and_then(|text| text.parse().ok())
@@ -150,9 +151,11 @@ mod tests {
     #[test]
     fn sums_are_over_all_masters_or_unknown() {
         let report = BrokerReport {
-            figures: [("scheduleMessageOffset_2", "5,9"), ("runtime", "1")]
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .into(),
+            runtime: BTreeMap::from(
+                [("scheduleMessageOffset_2", "5,9"), ("runtime", "1")]
+                    .map(|(key, value)| (key.to_owned(), value.to_owned())),
+            )
+            .into(),
             ..BrokerReport::default()
         };
         let queue = |id, min_offset, max_offset| {

@@ -23,12 +23,12 @@ use serde_json::Value;
 pub(crate) type SecretMap = BTreeMap<String, SecretData>;
 
 /// The directory of a Secret. `cluster` is the directory of the cluster.
-pub(super) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
+pub(crate) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
     cluster.join("secrets").join(secret)
 }
 
 /// Reads a Secret from the file of a cluster.
-pub(super) fn parse_secret(object: Value) -> Result<(String, SecretData), String> {
+pub(crate) fn parse_secret(object: Value) -> Result<(String, SecretData), String> {
     // The reason would quote a value.
     let expected = "expected text in stringData, and base64 in data; write numbers in quotes";
     let secret: Secret = serde_json::from_value(object).map_err(|_| expected.to_owned())?;
@@ -92,7 +92,7 @@ impl SecretStore<'_> {
             if std::fs::read_to_string(&path).is_ok_and(|there| there == *text) {
                 continue;
             }
-            super::state::replace(&path, text.as_bytes())
+            super::replace(&path, text.as_bytes())
                 .with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
@@ -210,7 +210,7 @@ fn unusable(name: &str, why: &str) -> anyhow::Error {
 /// certificates. `given` are those of the cluster's file, `users` the names of its users by Secret,
 /// and `now` is in seconds since 1970. Without `stores`, no file changes; the same Secrets are
 /// refused.
-pub(super) fn prepare(
+pub(crate) fn prepare(
     directory: &Path,
     cluster: &ValidatedCluster,
     given: &SecretMap,
@@ -229,7 +229,7 @@ pub(super) fn prepare(
 
 /// The names of all Secrets with users: those of the objects `users`, of the first user, and of the
 /// brokers.
-pub(super) fn user_secret_names(
+pub(crate) fn user_secret_names(
     cluster: &ValidatedCluster,
     users: &BTreeMap<String, String>,
 ) -> BTreeSet<String> {
@@ -245,7 +245,7 @@ pub(super) fn user_secret_names(
 
 /// The users of RocketUser objects that are no longer in the file, by Secret. `known` are the
 /// Secrets that still count.
-pub(super) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
+pub(crate) fn removed_users(cluster: &Path, known: &BTreeSet<String>) -> BTreeMap<String, String> {
     let stored = std::fs::read_dir(cluster.join("secrets"));
     let names: BTreeSet<String> = stored
         .into_iter()
@@ -285,7 +285,7 @@ pub(crate) struct ClusterAccess {
 }
 
 impl ClusterAccess {
-    pub(super) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
+    pub(crate) fn new(cluster_directory: &Path, name: &str, now: &SecuritySettings) -> Self {
         let of = |secret: String| secret_dir(cluster_directory, &secret);
         let user = now
             .authentication
@@ -384,9 +384,7 @@ mod tests {
     fn certificates_are_renewed_in_time_and_keep_their_authority() {
         let directory = tempfile::tempdir().unwrap();
         let manifest = "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {name: demo}\nspec: {mode: single-master, security: {tls: {}}}\n";
-        let cluster = super::super::manifest::parse(manifest, None)
-            .unwrap()
-            .cluster;
+        let cluster = crate::manifest::parse(manifest, None).unwrap().cluster;
         let at = |now| {
             prepare(
                 directory.path(),
@@ -413,9 +411,7 @@ mod tests {
             let manifest = format!(
                 "apiVersion: rocketcluster.io/v1alpha1\nkind: RocketCluster\nmetadata: {{name: demo}}\nspec: {{mode: single-master, security: {{authentication: {{}}, tls: {tls}}}}}\n"
             );
-            let cluster = super::super::manifest::parse(&manifest, None)
-                .unwrap()
-                .cluster;
+            let cluster = crate::manifest::parse(&manifest, None).unwrap().cluster;
             let (given, users) = (SecretMap::new(), BTreeMap::new());
             super::prepare(directory.path(), &cluster, &given, &users, 0, false).map(drop)
         };

@@ -1,6 +1,9 @@
 //! Reads a RocketCluster from YAML and checks it like an API server, with the CRD's schema and CEL
 //! rules, and then like the operator.
 
+mod metadata;
+mod yaml;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
@@ -13,8 +16,8 @@ use operator_core::build::ClusterObjects;
 use operator_core::validate::{OperatorDefaults, ValidatedCluster, ValidatedConsole, validate};
 use serde_json::Value;
 
-use super::secrets::{self, SecretMap};
-use super::topics::{self, ManifestMetadata};
+pub(crate) use self::metadata::ManifestMetadata;
+use crate::state::secrets::{self, SecretMap};
 
 /// The largest file. etcd would not accept a larger object either.
 const MAX_FILE: u64 = 1_500_000;
@@ -220,7 +223,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         warnings.push(format!("the user {user} is not created: {why}"));
     }
     Ok(ClusterManifest {
-        foreign_objects: topics::foreign_objects(&cluster.name, &declared),
+        foreign_objects: metadata::foreign_objects(&cluster.name, &declared),
         topics,
         secrets,
         value,
@@ -233,7 +236,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
 
 /// All objects of a file. An error is a sentence with the line number.
 pub(crate) fn objects(text: &str) -> Result<Vec<Value>, String> {
-    let documents = super::yaml::documents(text)?.into_iter();
+    let documents = yaml::documents(text)?.into_iter();
     Ok(documents.flat_map(items).collect())
 }
 

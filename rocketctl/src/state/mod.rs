@@ -5,6 +5,9 @@
 //! removed), `lock` (held by the supervisor while it runs, so that a dead one is recognised),
 //! `hosts`, `logs/`, and a directory for each pod with its configuration and data.
 
+pub(crate) mod network;
+pub(crate) mod secrets;
+
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::Write as _;
@@ -14,9 +17,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-use super::network::{LoopbackNetwork, PodAddresses};
-use super::plan::ConfiguredRole;
-use super::secrets::ClusterAccess;
+use self::network::{LoopbackNetwork, PodAddresses};
+use self::secrets::ClusterAccess;
 
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
 /// `mqshutdown` does not stop it.
@@ -357,6 +359,27 @@ pub(crate) fn select(
             )
         }
     }
+}
+
+/// The role that a broker has according to its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ConfiguredRole {
+    Master,
+    Slave,
+    /// Member of a dledger group.
+    Elected,
+}
+
+/// The name servers for a command without -n: those of the running local cluster.
+pub(crate) fn local_name_servers(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
+    Ok(running(root, cluster)?.1.name_servers.join(";"))
+}
+
+/// The broker for a command without an address: the first one of the running local cluster.
+pub(crate) fn local_broker(root: &DataRoot, cluster: Option<&str>) -> Result<String> {
+    let state = running(root, cluster)?.1;
+    let broker = state.pods.into_iter().find(|p| p.program == "mqbroker");
+    Ok(broker.context("the local cluster has no broker")?.address)
 }
 
 #[cfg(test)]

@@ -1,0 +1,59 @@
+//! Client setup: the credentials and TLS settings with which commands connect to servers.
+
+use admin::AdminClient;
+use anyhow::{Context, Result};
+use parking_lot::Mutex;
+use remoting::{ClientConfig, RemotingClient};
+
+use crate::state::{DataRoot, access_to};
+
+pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start threads")?
+        .block_on(work)
+}
+
+/// As whom this process connects to servers.
+#[derive(Clone, Default)]
+pub(crate) struct ClientIdentity {
+    /// What the user says.
+    pub(crate) given: ClientConfig,
+    /// The local clusters, whose users and certificates need not be given.
+    pub(crate) local: Option<DataRoot>,
+    /// Those count even if others are given: the command manages these clusters.
+    pub(crate) local_first: bool,
+}
+
+static IDENTITY: Mutex<Option<ClientIdentity>> = Mutex::new(None);
+
+/// Sets how [`client`] connects.
+pub(crate) fn connect_as(identity: ClientIdentity) {
+    *IDENTITY.lock() = Some(identity);
+}
+
+/// The settings of a new client for these servers, `host:port` separated by `;`.
+pub(crate) fn client(servers: &str) -> ClientConfig {
+    let identity = IDENTITY.lock().clone().unwrap_or_default();
+    let access = identity.local.and_then(|root| access_to(&root, servers));
+    let mut config = identity.given;
+    if let Some(access) = access {
+        if identity.local_first {
+            (config.credentials, config.tls) = (None, None);
+        }
+        if let Err(error) = access.complete(&mut config) {
+            eprintln!("warning: {error:#}");
+        }
+    }
+    config
+}
+
+pub(crate) fn admin(name_servers: &str) -> AdminClient {
+    AdminClient::new(RemotingClient::new(client(name_servers)), name_servers)
+}
+
+/// For requests to one broker, without name servers.
+pub(crate) fn broker_admin(broker: &str) -> AdminClient {
+    AdminClient::new(RemotingClient::new(client(broker)), "")
+}

@@ -1,0 +1,68 @@
+//! The topics, consumer groups and users that a manifest declares.
+
+use std::collections::BTreeMap;
+
+use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
+use operator_core::topics::{DesiredMetadata, MetadataResource};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// The topics, consumer groups and users of a file.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ManifestMetadata {
+    pub(crate) topics: Vec<DesiredMetadata>,
+    pub(crate) groups: Vec<DesiredMetadata>,
+    pub(crate) users: Vec<DesiredMetadata>,
+}
+
+impl ManifestMetadata {
+    /// Reads the checked objects that belong to this cluster.
+    pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, String> {
+        Ok(Self {
+            topics: declarations::<RocketTopic>(cluster, "RocketTopic", objects)?,
+            groups: declarations::<RocketConsumerGroup>(cluster, "RocketConsumerGroup", objects)?,
+            users: declarations::<RocketUser>(cluster, "RocketUser", objects)?,
+        })
+    }
+
+    /// The names of the users, by Secret.
+    pub(crate) fn users(&self) -> BTreeMap<String, String> {
+        self.users
+            .iter()
+            .filter_map(|user| Some((user.secret.clone()?, user.name.clone())))
+            .collect()
+    }
+}
+
+/// Objects that name another cluster than the one of the file, each as a problem.
+pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
+    objects
+        .iter()
+        .filter(|object| object["spec"]["cluster"] != cluster)
+        .map(|object| {
+            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+            format!(
+                "{} {}: spec.cluster: there is no RocketCluster {} in this file, only {cluster}",
+                text(&object["kind"]),
+                text(&object["metadata"]["name"]),
+                text(&object["spec"]["cluster"]),
+            )
+        })
+        .collect()
+}
+
+fn declarations<K: MetadataResource + DeserializeOwned>(
+    cluster: &str,
+    kind: &str,
+    objects: &[Value],
+) -> Result<Vec<DesiredMetadata>, String> {
+    let own = objects.iter().filter(|object| object["kind"] == kind);
+    let mut found = Vec::new();
+    for object in own {
+        let read: K = serde_json::from_value(object.clone()).map_err(|e| format!("{kind}: {e}"))?;
+        if read.cluster() == cluster {
+            found.push(read.declaration());
+        }
+    }
+    Ok(found)
+}
