@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
@@ -20,12 +20,12 @@ use operator_core::plan::{
     ServerReport,
 };
 use operator_core::validate::OperatorDefaults;
+use operator_executor::{ClusterAdmin, RequestError, is_master};
 use remoting::RemotingClient;
 use serde_json::{Value, json};
 
 use self::chaos::CallFault;
-use crate::context::ReconcileContext;
-use crate::inspect::{self, ClusterAdmin, is_master};
+use crate::controller::context::ReconcileContext;
 use crate::metrics::OperatorMetrics;
 
 /// Plural, namespace, name.
@@ -1041,24 +1041,28 @@ fn failure(code: u16, message: &str) -> Response<Body> {
     )
 }
 
+#[async_trait]
 impl ClusterAdmin for FakeKube {
     fn with_client(&self, _: &RemotingClient) -> Arc<dyn ClusterAdmin> {
         Arc::new(self.clone())
     }
 
-    fn inspect(
+    async fn inspect(
         &self,
-        request: inspect::InspectRequest,
-    ) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
-        let state = self.state();
+        request: operator_executor::InspectRequest,
+    ) -> BTreeMap<String, ServerReport> {
         let mut names = request.name_servers.iter().map(|target| &target.pod);
-        let is_slow = |pod: &String| state.unreachable.iter().any(|name| pod.starts_with(name));
+        let is_slow = |pod: &String| {
+            self.state()
+                .unreachable
+                .iter()
+                .any(|name| pod.starts_with(name))
+        };
         if names.any(is_slow) {
-            return Box::pin(async {
-                tokio::time::sleep(Duration::from_secs(4)).await;
-                BTreeMap::new()
-            });
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            return BTreeMap::new();
         }
+        let state = self.state();
         let (with_inventory, unread) = (request.inventory, request.unread);
         let targets = request
             .name_servers
@@ -1068,7 +1072,7 @@ impl ClusterAdmin for FakeKube {
                 let known = t.registered_address.is_some() && !state.unregistered.contains(&t.pod);
                 (t.pod, known)
             }));
-        let reports = targets
+        targets
             .filter(|(name, _)| !state.silent.contains(name))
             .filter_map(|(name, registered)| {
                 state.running(&name)?;
@@ -1094,17 +1098,16 @@ impl ClusterAdmin for FakeKube {
                     },
                 ))
             })
-            .collect();
-        Box::pin(std::future::ready(reports))
+            .collect()
     }
 
-    fn configure<'a>(
-        &'a self,
-        broker: &'a str,
-        changes: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn configure(
+        &self,
+        broker: &str,
+        changes: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
         if let Some(said) = self.fails() {
-            return Box::pin(std::future::ready(Err(said)));
+            return Err(RequestError::Refused(said));
         }
         let mut state = self.state();
         let pod = state.pod_at(broker);
@@ -1116,50 +1119,50 @@ impl ClusterAdmin for FakeKube {
                 Ok(())
             }
         };
-        Box::pin(std::future::ready(response))
+        response.map_err(RequestError::Refused)
     }
 
-    fn copy_metadata<'a>(
-        &'a self,
-        from: &'a str,
-        to: &'a str,
-        tables: &'a MetadataCopy,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn copy_metadata(
+        &self,
+        from: &str,
+        to: &str,
+        tables: &MetadataCopy,
+    ) -> Result<(), RequestError> {
         if let Some(said) = self.fails() {
-            return Box::pin(std::future::ready(Err(said)));
+            return Err(RequestError::Refused(said));
         }
         let response = self.state().copy_metadata(from, to, tables);
-        Box::pin(std::future::ready(response))
+        response.map_err(RequestError::Refused)
     }
 
-    fn set_order_topics<'a>(
-        &'a self,
-        name_servers: &'a [String],
-        lists: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn set_order_topics(
+        &self,
+        name_servers: &[String],
+        lists: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
         assert!(!name_servers.is_empty());
         self.state().stores.order_topics.extend(lists.clone());
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 
-    fn publish_external_addresses<'a>(
-        &'a self,
-        name_server: &'a str,
-        addresses: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn publish_external_addresses(
+        &self,
+        name_server: &str,
+        addresses: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
         let mut state = self.state();
         let pod = state.pod_at(name_server);
         state.announced.insert(pod, addresses.clone());
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 
-    fn change_members<'a>(
-        &'a self,
-        leader: &'a str,
-        change: &'a MembershipChange,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn change_members(
+        &self,
+        leader: &str,
+        change: &MembershipChange,
+    ) -> Result<(), RequestError> {
         if let Some(said) = self.fails() {
-            return Box::pin(std::future::ready(Err(said)));
+            return Err(RequestError::Refused(said));
         }
         let mut state = self.state();
         // A call to a broker counts like a write: the process may crash before or after it takes
@@ -1175,7 +1178,7 @@ impl ClusterAdmin for FakeKube {
         if crash.is_some() {
             response = Err("the process died".to_owned());
         }
-        Box::pin(std::future::ready(response))
+        response.map_err(RequestError::Refused)
     }
 }
 

@@ -11,17 +11,17 @@ use kube::{Api, Client, Resource};
 use operator_core::api::{
     RocketBackup, RocketCluster, RocketConsumerGroup, RocketTopic, RocketUser,
 };
+use operator_executor::metadata::RemotingMetadataAdmin;
+use operator_executor::{RemotingAdmin, backup_agent};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, fmt};
 
-use crate::backup_agent;
 use crate::config::{LogFormat, RunArgs};
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 use crate::controller::{self, backups, topics};
-use crate::inspect::RemotingAdmin;
 use crate::lease::{self, LeaderElector};
 use crate::metrics::OperatorMetrics;
 use crate::traces::TracerGuard;
@@ -107,7 +107,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     );
     let topics = Arc::new(topics::MetadataContext {
         context: context.clone(),
-        brokers: Arc::new(topics::RemotingMetadataAdmin::default()),
+        brokers: Arc::new(RemotingMetadataAdmin::default()),
     });
     let backups = Arc::new(backups::BackupContext {
         context: context.clone(),

@@ -87,7 +87,7 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         ),
         (
             "Console",
-            "the new operator runs a console of its own (spec.console), which has no sign-in; Apache's works with the new cluster, too",
+            "the new operator runs a console of its own (spec.console); Apache's works with the new cluster, too",
         ),
         (
             "TopicTransfer",

@@ -318,17 +318,57 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
     let running = std::fs::read_to_string(f.data().join("default/demo/cluster.yaml")).unwrap();
     let fewer = f.file("{mode: multi-master, nameServer: {replicas: 2}, broker: {groups: 2}}");
     let file = fewer.to_str().unwrap();
-    let why = f.fails(1, &["up", "-f", file, "--timeout", "0"]);
-    assert!(
-        why.contains("broker-2 takes no new messages") && why.contains("Call this again"),
-        "{why}"
-    );
-    assert_eq!(permission(), "4");
+    f.fails(1, &["up", "-f", file, "--timeout", "0"]);
+    wait_until("the group to be closed", || {
+        f.ok(&["status"]).contains("broker-2 takes no new messages") && permission() == "4"
+    });
     assert!(f.ok(&["topic", "route", "only-there"]).contains("broker-0"));
     std::fs::write(&fewer, running).unwrap();
     f.up(&fewer, &[]);
     assert_eq!(permission(), "6");
     assert_eq!(f.pods().len(), 5);
+}
+
+#[test]
+fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
+    let f = LocalClusterFixture::new();
+    let up = |groups: u32| {
+        let spec = format!(
+            "{{mode: multi-master, nameServer: {{replicas: 1}}, broker: {{groups: {groups}}}}}"
+        );
+        f.up(&f.file(&spec), &[]);
+    };
+    let gets_sends = |broker: &str| {
+        wait_until("a send to the new broker", || {
+            f.ok(&["send", "-t", "orders", "-m", "x", "-c", "60"])
+                .contains(broker)
+        });
+        let route = f.ok(&["topic", "route", "orders"]);
+        assert!(route.contains(broker), "{route}");
+    };
+    up(1);
+    f.ok(&["topic", "create", "orders"]);
+    let first = pid(&f.pod("demo-broker-0-0"));
+    up(2);
+    gets_sends("broker-1");
+    assert_eq!(pid(&f.pod("demo-broker-0-0")), first);
+    // The same if the group is added while the cluster is stopped.
+    f.ok(&["down"]);
+    up(3);
+    gets_sends("broker-2");
+}
+
+#[test]
+fn members_and_name_servers_are_added_on_a_single_address() {
+    let f = LocalClusterFixture::new();
+    let small = f.file("{mode: dledger, nameServer: {replicas: 1}}");
+    f.up(&small, &["--single-address"]);
+    f.ok(&["send", "-t", "t", "-m", "a"]);
+    let large = f.file("{mode: dledger, nameServer: {replicas: 2}, broker: {replicasPerGroup: 5}}");
+    f.up(&large, &[]);
+    assert_eq!(f.pods().len(), 7);
+    f.ok(&["send", "-t", "t", "-m", "b"]);
+    assert_eq!(f.bodies("t"), ["a", "b"]);
 }
 
 #[test]
@@ -642,12 +682,12 @@ fn roles(f: &LocalClusterFixture) -> Vec<(String, String)> {
 #[test]
 fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     let f = LocalClusterFixture::new();
-    let spec = |mode: &str, hours: u32| {
+    let spec = |mode: &str, flush: &str| {
         format!(
-            "{{mode: {mode}, nameServer: {{replicas: 1}}, broker: {{config: {{fileReservedTime: {hours}}}}}}}"
+            "{{mode: {mode}, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}}}}}}}"
         )
     };
-    let shown = f.up(&f.file(&spec("2m-2s-async", 48)), &[]);
+    let shown = f.up(&f.file(&spec("2m-2s-async", "ASYNC_FLUSH")), &[]);
     assert!(shown.contains("registered as slave in"), "{shown}");
     let all = ["0-0", "0-1", "1-0", "1-1"].map(|n| {
         let role = if n.ends_with("-0") { "master" } else { "slave" };
@@ -657,6 +697,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "40", "-q"]);
     slaves_caught_up(&f);
     let table = f.ok(&["status"]);
+    assert_eq!(f.bodies("orders").len(), 40);
     assert!(table.contains("slave") && table.contains("0 B"), "{table}");
 
     // After a change of the mode only the masters restart, because slaves work the same way in both
@@ -667,7 +708,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
             .to_vec()
     };
     let before = slaves(&f);
-    f.up(&f.file(&spec("2m-2s-sync", 48)), &[]);
+    f.up(&f.file(&spec("2m-2s-sync", "ASYNC_FLUSH")), &[]);
     assert_eq!(slaves(&f), before, "slaves were not touched");
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "40", "-q"]);
 
@@ -684,7 +725,7 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
     );
 
     // Every pod gets the changed file, a slave before its master.
-    f.up(&f.file(&spec("2m-2s-sync", 7)), &[]);
+    f.up(&f.file(&spec("2m-2s-sync", "SYNC_FLUSH")), &[]);
     let since = |name: &str| f.pod(name)["since"].as_i64().unwrap();
     for group in 0..2 {
         assert!(
@@ -698,12 +739,12 @@ fn masters_with_slaves_roll_change_their_mode_and_serve_from_the_slave() {
 #[test]
 fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     let f = LocalClusterFixture::new();
-    let spec = |hours: u32| {
+    let spec = |flush: &str| {
         format!(
-            "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{config: {{fileReservedTime: {hours}}}}}}}"
+            "{{mode: dledger, nameServer: {{replicas: 1}}, broker: {{config: {{flushDiskType: {flush}}}}}}}"
         )
     };
-    f.up(&f.file(&spec(48)), &[]);
+    f.up(&f.file(&spec("ASYNC_FLUSH")), &[]);
     let leader = |f: &LocalClusterFixture| {
         let led: Vec<String> = roles(f)
             .into_iter()
@@ -722,7 +763,7 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     });
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "20", "-q"]);
 
-    f.up(&f.file(&spec(7)), &[]);
+    f.up(&f.file(&spec("SYNC_FLUSH")), &[]);
     let since = |name: &str| f.pod(name)["since"].as_i64().unwrap();
     for n in 0..3 {
         let name = format!("demo-broker-0-{n}");

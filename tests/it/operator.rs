@@ -6,10 +6,6 @@ use admin::{AdminClient, send_to};
 use broker::{Broker, BrokerSettings};
 use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
 use namesrv::{NameServer, NamesrvConfig};
-use operator::controller::topics;
-use operator::inspect::{
-    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
-};
 use operator_core::plan::scaling::MetadataCopy;
 use operator_core::plan::{ReplicationStatus, ServerReport};
 use operator_core::security;
@@ -17,6 +13,10 @@ use operator_core::topics::{
     BrokerGroupMetadata, DesiredMetadata, MetadataChange, MetadataKind, MetadataResource as _, plan,
 };
 use operator_core::validate::{OperatorDefaults, validate};
+use operator_executor::metadata::{MetadataAdmin, RemotingMetadataAdmin};
+use operator_executor::{
+    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
+};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::{RemotingCommand, request_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
@@ -93,7 +93,10 @@ async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {
         .configure(&broker, &change("fileReservedTime", "soon"))
         .await
         .unwrap_err();
-    assert!(refused.contains("fileReservedTime"), "{refused}");
+    assert!(
+        refused.to_string().contains("fileReservedTime"),
+        "{refused}"
+    );
 
     // Without its master a slave is not ready, and reports the reason.
     rig.broker.shutdown().await;
@@ -177,7 +180,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert!(first.consumer_groups.contains("billing"));
     assert!(has(&seen, "broker-b").topics.is_empty());
     let unread = seen["broker-b"].unread.clone().unwrap();
-    assert_eq!(unread.messages(), 0);
+    assert!(unread.groups.is_empty() && unread.topics.is_empty());
     assert!(seen["broker-a"].unread.is_none());
 
     let tables = MetadataCopy {
@@ -197,7 +200,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     let seen = wire.inspect(request.clone()).await;
     let unread = seen["broker-b"].unread.clone().unwrap();
     assert!(unread.topics.is_empty(), "the group reads it: {unread:?}");
-    assert_eq!(unread.messages(), 1);
+    assert_eq!(unread.groups[0].messages, 1);
     let lists = BTreeMap::from([("orders".to_owned(), "broker-a:3".to_owned())]);
     let name_servers = [rig.name_server.address().to_string()];
     wire.set_order_topics(&name_servers, &lists).await.unwrap();
@@ -242,12 +245,11 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
         credentials: Some(std::sync::Arc::new(serde_json::from_str(inner).unwrap())),
         ..ClientConfig::default()
     });
-    let brokers =
-        topics::MetadataAdmin::with_client(&topics::RemotingMetadataAdmin::default(), &client);
+    let brokers = RemotingMetadataAdmin::default().with_client(&client);
     let names = ["billing".to_owned()].into();
     let changes = async |user: &DesiredMetadata| -> Vec<MetadataChange> {
         let table = brokers.table(&address, MetadataKind::User, &names).await;
-        let group = BrokerGroupMetadata::new("broker-b", table);
+        let group = BrokerGroupMetadata::new("broker-b", Ok(table.unwrap()));
         plan(
             MetadataKind::User,
             std::slice::from_ref(user),
@@ -264,10 +266,7 @@ async fn a_user_becomes_what_its_object_says_and_is_copied_to_new_brokers() {
     ] {
         let user = user(spec);
         let change = changes(&user).await.remove(0);
-        brokers
-            .change(&address, MetadataKind::User, &change)
-            .await
-            .unwrap();
+        brokers.change(&address, &change).await.unwrap();
         // Otherwise the operator would change the user again and again.
         assert_eq!(changes(&user).await, []);
     }

@@ -1789,8 +1789,8 @@ spec:
                 type: string
               console:
                 description: |-
-                  Web pages that show the cluster; `console: {}` is enough. Default: none. They have no
-                  sign-in: whoever reaches them can read all messages.
+                  Web pages that show the cluster; `console: {}` is enough. Default: none. Without
+                  sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
                 properties:
                   allowChanges:
                     default: false

@@ -2,7 +2,6 @@
 //! and the command line. Each call sends a request and waits for its response; nothing is cached.
 
 mod copy_metadata;
-mod metadata;
 mod names;
 mod paging;
 mod produce;
@@ -31,7 +30,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::Instrument as _;
 
-pub use self::metadata::{GROUP_TOPIC_PREFIXES, MetadataFields, MetadataKind};
 pub use self::names::*;
 use self::paging::{PageAssembler, PagingStep, TablePage};
 pub use self::produce::{SendResult, publish_queues, send_to, unique_id};

@@ -2,71 +2,18 @@
 //! everybody who asks through their second port, and the brokers' own addresses to all others.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Service;
 
-use crate::api::{AccessType, MAX_REPLICAS_PER_GROUP};
+use crate::api::AccessType;
 use crate::build::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent,
-    NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, names,
+    NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT,
 };
-use crate::plan::{ObservedCluster, ObservedPod, desired_pods};
-use crate::status::host_port;
+use crate::names;
+use crate::plan::{ExternalAddresses, ObservedCluster, ObservedPod, desired_pods};
+use crate::ports::{external_ports, host_port};
 use crate::validate::ValidatedCluster;
-
-/// The ports of one broker for clients outside.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExternalPorts {
-    pub main: i32,
-    /// Clients find it by subtracting two from the main port.
-    pub fast: i32,
-    pub grpc: i32,
-}
-
-/// The ports of a broker, counted from the first port of the cluster, which belongs to the name
-/// servers. They depend only on the broker's numbers, so they stay when a cluster grows. Two
-/// brokers share six ports in a row.
-pub fn ports(first: i32, group: i32, ordinal: i32) -> ExternalPorts {
-    let index = group * MAX_REPLICAS_PER_GROUP + ordinal;
-    let fast = first + 1 + index / 2 * 6 + index % 2;
-    ExternalPorts {
-        main: fast + 2,
-        fast,
-        grpc: fast + 4,
-    }
-}
-
-/// What clients outside use.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExternalAddresses {
-    /// `host:port` of each broker that has one, by pod.
-    pub brokers: BTreeMap<String, String>,
-    /// The same for clients that speak gRPC.
-    pub grpc: BTreeMap<String, String>,
-    /// `host:port;host:port` of the name servers.
-    pub name_servers: Option<String>,
-    /// What is still missing, as a sentence.
-    pub missing: Option<String>,
-}
-
-/// Limit of the brokers in [`ExternalAddresses::grpc_endpoints`].
-const MAX_GRPC_ENDPOINTS: usize = 6;
-
-impl ExternalAddresses {
-    /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
-    /// clients take several IPs, but only one name.
-    pub fn grpc_endpoints(&self) -> Option<String> {
-        let all = || self.grpc.values().map(String::as_str);
-        let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
-        let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();
-        if ips.is_empty() {
-            all().next().map(str::to_owned)
-        } else {
-            Some(ips.join(";"))
-        }
-    }
-}
 
 /// Finds the addresses in what Kubernetes reports of Services and pods.
 pub fn addresses(
@@ -95,7 +42,7 @@ pub fn addresses(
         let is_broker = wanted.component == ClusterComponent::Broker;
         let numbered = access.first_port.map(|first| {
             if is_broker {
-                let ports = ports(first, wanted.group, wanted.ordinal);
+                let ports = external_ports(first, wanted.group, wanted.ordinal);
                 (ports.main, ports.grpc)
             } else {
                 (first, first)
@@ -177,27 +124,6 @@ mod tests {
     use super::*;
     use crate::build::build;
     use crate::fixtures::{cluster, healthy};
-
-    #[test]
-    fn no_port_is_used_twice_and_the_fast_port_is_two_below() {
-        let mut used = std::collections::BTreeSet::from([30_000]);
-        for group in 0..20 {
-            for ordinal in 0..MAX_REPLICAS_PER_GROUP {
-                let ExternalPorts { main, fast, grpc } = ports(30_000, group, ordinal);
-                assert_eq!(main - fast, 2);
-                let is_free = [main, fast, grpc].map(|port| used.insert(port));
-                assert_eq!(is_free, [true; 3], "{group} {ordinal}");
-            }
-        }
-        assert_eq!(
-            ports(30_000, 0, 0),
-            ExternalPorts {
-                main: 30_003,
-                fast: 30_001,
-                grpc: 30_005
-            }
-        );
-    }
 
     fn found(access: Value) -> ExternalAddresses {
         let cluster =

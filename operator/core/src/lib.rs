@@ -5,7 +5,7 @@
 //! its Kubernetes objects. [`plan`] decides what may be done now, with a reason for everything that
 //! must wait. [`upgrade_queue`] decides which cluster takes over what a new version of the operator
 //! changes. [`status`] reports to the user. [`topics`] does the same for topics and consumer
-//! groups. [`security`] has the steps to TLS, and what is in Secrets. All of this is pure: no
+//! groups. [`security`] has the content of the Secrets. All of this is pure: no
 //! client, no clock, no async. The operator carries out a plan on Kubernetes; `rocketctl` uses the
 //! same objects to start local processes.
 
@@ -16,7 +16,9 @@ pub mod build;
 #[cfg(test)]
 mod fixtures;
 pub mod keys;
+pub mod names;
 pub mod plan;
+pub mod ports;
 pub mod security;
 pub mod spec_hash;
 pub mod status;

@@ -3,7 +3,7 @@
 //! Each reconcile makes a new plan from what it observes; nothing is remembered from earlier ones.
 //! A plan has all objects to apply. Invariant: it restarts at most **one** pod of a group, and the
 //! next ones only when all pods are ready and registered again. Clusters with four groups or more
-//! restart brokers of several groups together (`together`). A change that is refused becomes a
+//! restart brokers of several groups together. A change that is refused becomes a
 //! [`RejectedChange`], whose message appears in a condition and an event.
 //!
 //! Order of a rolling restart:
@@ -23,240 +23,73 @@
 mod dynamic_config;
 pub mod group;
 mod hibernate;
+mod observed;
 pub(crate) mod parallel_restart;
 mod rebuild;
 mod resize;
 pub mod scaling;
+mod security;
 mod update;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 pub use dynamic_config::recorded_keys;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use k8s_openapi::jiff::Timestamp;
+pub use observed::{
+    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, ObservedSlave,
+    RaftMemberStatus, RaftPeerStatus, ReplicationStatus, RestartRequest, ServerReport,
+};
 pub use rebuild::REBUILD_REFUSED;
 pub use resize::QUORUM_AT_RISK;
+pub use security::effective_security;
 pub use update::settings_version;
 
 use self::group::{BrokerGroupState, MAX_LAG_BYTES, RaftGroupState, describe_lag};
 use self::parallel_restart::{CanaryStatus, RestartCandidate};
-use self::scaling::{BrokerBacklog, BrokerInventory, ScalingPlan};
-use crate::access::ExternalAddresses;
+use self::scaling::ScalingPlan;
 use crate::api::{ClusterMode, ReplicaRole};
 use crate::build::{
-    CLAIM, ClusterComponent, ClusterObjects, LABEL_COMPONENT, LABEL_GROUP, config_hash,
-    configured_role, names, replication_port,
+    CLAIM, ClusterComponent, ClusterObjects, LABEL_COMPONENT, config_hash, configured_role,
+    replication_port,
 };
-use crate::security::{self, PasswordRotation, TlsSettings};
+use crate::names;
 use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{ValidatedCluster, size_bytes};
 
-/// What the operator has observed of a cluster.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ObservedCluster {
-    /// When it was observed.
-    pub now: Timestamp,
-    /// Addresses for clients outside of the Kubernetes cluster.
-    pub external: ExternalAddresses,
-    /// StatefulSets of this cluster, including those that are no longer wanted.
-    pub stateful_sets: Vec<StatefulSet>,
-    pub pods: Vec<ObservedPod>,
-    /// The console, if its Deployment exists.
-    pub console: Option<ObservedConsole>,
-    /// ClusterIP of the name servers' client Service.
-    pub name_server_ip: Option<String>,
-    /// ClusterIP of each broker's Service, by pod.
-    pub broker_ips: BTreeMap<String, String>,
-    /// Keys that were set in running brokers, by StatefulSet, as stored in its ConfigMap.
-    pub dynamic_keys: BTreeMap<String, BTreeSet<String>>,
-    /// The configuration files in each ConfigMap.
-    pub config_files: BTreeMap<String, BTreeMap<String, String>>,
-    /// It is the cluster's turn to take over what this version of the operator changes.
-    pub takes_update: bool,
-    /// A rolling restart goes on, as the status says.
-    pub rolls: bool,
-    /// The last event of Kubernetes about a pod that is not created or does not start, by pod.
-    pub events: BTreeMap<String, String>,
-}
-
-impl ObservedCluster {
-    pub fn pod(&self, name: &str) -> Option<&ObservedPod> {
-        self.pods.iter().find(|pod| pod.name == name)
-    }
-
-    fn stateful_set(&self, name: &str) -> Option<&StatefulSet> {
-        self.stateful_sets
-            .iter()
-            .find(|set| set.metadata.name.as_deref() == Some(name))
-    }
-
-    /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster
-    /// wakes up.
-    fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
-        hibernate::size(self.stateful_set(stateful_set)?)
-    }
-
-    /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
-    /// for a moment, while its pods run.
-    pub fn groups(&self) -> impl Iterator<Item = i32> {
-        let of_sets = self.stateful_sets.iter().filter_map(|set| {
-            let labels = set.metadata.labels.as_ref()?;
-            (labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str())
-                .then(|| labels.get(LABEL_GROUP)?.parse().ok())
-                .flatten()
-        });
-        let pods = self.pods.iter().filter(|pod| !pod.terminating);
-        let of_pods = pods.filter_map(|pod| names::group_of(&pod.name));
-        let all: BTreeSet<i32> = of_sets.chain(of_pods).collect();
-        all.into_iter()
-    }
-}
-
-/// What Kubernetes reports about the console.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedConsole {
-    /// One of its pods can be reached.
-    pub available: bool,
-    /// Why its newest pod is not created or does not run.
-    pub trouble: Option<String>,
-}
-
-/// A pod, with the report of the process in it if it answered.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ObservedPod {
-    pub name: String,
-    pub uid: String,
-    pub ip: Option<String>,
-    /// The node on which it runs.
-    pub node: Option<String>,
-    /// IP of its node.
-    pub node_ip: Option<String>,
-    /// Revision of the pod template from which it was created.
-    pub revision: Option<String>,
-    pub ready: bool,
-    pub terminating: bool,
-    /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
-    /// container that crashes.
-    pub trouble: Option<String>,
-    /// A user wants this pod to be restarted.
-    pub restart: Option<RestartRequest>,
-    /// Rolling restarts do not wait for this pod.
-    pub ignored: bool,
-    /// A user wants this broker to get an empty volume and to copy everything again.
-    pub rebuild: bool,
-    /// The certificates that it was made with.
-    pub tls: Option<TlsSettings>,
-    /// Whether its broker refuses requests without a user.
-    pub enforces_users: bool,
-    /// As whom its broker signs its requests.
-    pub signs: Option<PasswordRotation>,
-    /// The report of its process; `None` if it did not answer.
-    pub server: Option<ServerReport>,
-}
-
-/// How a user wants a pod to be restarted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestartRequest {
-    /// When the checks of a rolling restart allow it.
-    InTurn,
-    /// At once, without any check.
-    Now,
-}
-
-/// What a name server or broker reports about itself, and what the name servers report about the
-/// broker.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ServerReport {
-    /// Hash of the file with which it started.
-    pub config_hash: Option<String>,
-    pub version: Option<String>,
-    /// Whether every name server lists the broker with its address, and with the right id if the
-    /// ordinal determines the id.
-    pub registered: bool,
-    /// The broker id in the name servers.
-    pub broker_id: Option<i64>,
-    /// The reason that it gives for not being ready.
-    pub not_ready: Option<String>,
-    /// Why its store has not been backed up for too long.
-    pub not_saved: Option<String>,
-    /// The current values of its keys, by name.
-    pub values: BTreeMap<String, String>,
-    pub replication: ReplicationStatus,
-    /// On a master, if it was asked ([`scaling::required_reports`]).
-    pub inventory: Option<Arc<BrokerInventory>>,
-    /// On a master, if it was asked.
-    pub unread: Option<BrokerBacklog>,
-    /// The order topics of a name server, if it was asked.
-    pub order_topics: BTreeMap<String, String>,
-}
-
-/// What a broker reports about its role and its group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum ReplicationStatus {
-    #[default]
-    Unknown,
-    /// It accepts sends.
-    Master {
-        /// The end of its log.
-        end: i64,
-        slaves: Vec<ObservedSlave>,
-    },
-    /// It follows a master.
-    Slave {
-        /// The end of its log.
-        end: i64,
-    },
-    /// It is a member of a dledger group.
-    Member(RaftMemberStatus),
-}
-
-/// A slave, as its master reports it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedSlave {
-    pub ip: String,
-    pub in_sync: bool,
-}
-
-/// What a member of a dledger group reports about the group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftMemberStatus {
-    /// `dLegerSelfId`.
-    pub id: String,
-    pub leads: bool,
-    pub term: i64,
-    pub commit_index: i64,
-    pub applied_index: i64,
-    pub commit_offset: i64,
-    pub peers: Vec<RaftPeerStatus>,
-}
-
-/// Another member of a dledger group, as the leader reports it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftPeerStatus {
-    pub id: String,
-    pub lag_bytes: i64,
-    pub voter: bool,
-    /// The leader got a message of it recently.
-    pub active: bool,
-    /// It may vote and acknowledge: it has everything that it ever acknowledged.
-    pub recovered: bool,
-}
-
-impl RaftPeerStatus {
-    fn caught_up(&self) -> bool {
-        self.active && self.recovered && self.lag_bytes <= MAX_LAG_BYTES
-    }
+/// A step that affects the availability of a group. A plan has one at most.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Disruption {
+    /// Restart one pod, or one broker each of several groups.
+    Restart(Vec<PodRestart>),
+    /// Restart a broker with an empty volume.
+    Rebuild(PodRestart),
+    /// Ask the leader of a dledger group to change its members.
+    ChangeMembers(MembershipStep),
 }
 
 impl ReconcilePlan {
+    /// The pods to restart now.
+    pub fn restarts(&self) -> &[PodRestart] {
+        match &self.disruption {
+            Some(Disruption::Restart(pods)) => pods,
+            _ => &[],
+        }
+    }
+
+    /// The membership change to request now.
+    pub fn member_step(&self) -> Option<&MembershipStep> {
+        match &self.disruption {
+            Some(Disruption::ChangeMembers(step)) => Some(step),
+            _ => None,
+        }
+    }
+
     /// Nothing is being changed, and nothing is waited for.
     pub fn is_converged(&self) -> bool {
         self.outdated.is_empty()
             && self.waiting.is_none()
-            && self.member_step.is_none()
-            && self.rebuild.is_none()
+            && self.disruption.is_none()
             && self.scaling.is_converged()
     }
 }
@@ -269,12 +102,7 @@ pub struct ReconcilePlan {
     /// All objects, to be applied in this order. All other objects of the cluster are to be
     /// deleted.
     pub objects: ClusterObjects,
-    /// The pod to restart, if one may restart now.
-    pub restart: Option<PodRestart>,
-    /// Brokers of other groups to restart at the same time.
-    pub parallel_restarts: Vec<PodRestart>,
-    /// The pod to restart with an empty volume, if one may now. Then no other pod restarts.
-    pub rebuild: Option<PodRestart>,
+    pub disruption: Option<Disruption>,
     /// All pods with old settings, in the order in which they will restart.
     pub outdated: Vec<OutdatedPod>,
     /// What the next step is waiting for.
@@ -282,9 +110,6 @@ pub struct ReconcilePlan {
     /// Whether the next restart waits because it would leave a group without a majority.
     pub at_risk: bool,
     pub refusals: Vec<RejectedChange>,
-    /// The next change of a group's members that its leader is asked for, if one is allowed now. No
-    /// pod restarts at the same time.
-    pub member_step: Option<MembershipStep>,
     /// Keys to set in running brokers.
     pub configure: Vec<BrokerConfigUpdate>,
     /// StatefulSets whose volumes should be larger.
@@ -424,7 +249,7 @@ pub fn desired_pods(cluster: &ValidatedCluster) -> Vec<DesiredPod> {
 /// Decides what may be done now.
 pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> ReconcilePlan {
     let mut cluster = cluster.clone();
-    security::apply_effective_settings(&mut cluster, observed);
+    security::apply_effective_security(&mut cluster, observed);
     let mut refusals: Vec<RejectedChange> = reject_dledger_switch(&cluster, observed)
         .into_iter()
         .collect();
@@ -466,13 +291,18 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
         rebuild::RebuildPlan::default()
     };
     refusals.extend(rebuilds.refusals);
-    let may_restart = acts && staged.step.is_none() && rebuilds.next.is_none();
+    let restarts: Vec<_> = roll
+        .restart
+        .into_iter()
+        .chain(roll.parallel_restarts)
+        .collect();
     ReconcilePlan {
-        restart: roll.restart.filter(|_| may_restart),
-        parallel_restarts: Some(roll.parallel_restarts)
-            .filter(|_| may_restart)
-            .unwrap_or_default(),
-        rebuild: rebuilds.next,
+        disruption: staged
+            .step
+            .map(Disruption::ChangeMembers)
+            .or(rebuilds.next.map(Disruption::Rebuild))
+            .or((!restarts.is_empty()).then_some(Disruption::Restart(restarts)))
+            .filter(|_| acts),
         outdated: roll.outdated,
         at_risk: roll.at_risk,
         waiting: if roll.at_risk {
@@ -483,7 +313,6 @@ pub fn plan(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Reconcile
                 .or(roll.waiting)
                 .or_else(|| scaling.waiting.clone())
         },
-        member_step: staged.step.filter(|_| acts),
         configure: if acts { configure } else { Vec::new() },
         grow,
         cluster,

@@ -5,10 +5,10 @@
 //! must be the same in all versions: it covers only what the user wrote, without defaults. A field
 //! that a later version adds is not in it until somebody uses the field.
 
+use config::properties::config_hash;
 use serde_json::{Value, json};
 
-use crate::api::{BrokerSpec, NameServerSpec, RocketClusterSpec};
-use crate::build::config_hash;
+use crate::api::{BrokerSpec, NameServerSpec, RocketClusterSpec, SecuritySpec};
 use crate::keys;
 
 /// The fingerprint for each kind of pod.
@@ -18,61 +18,89 @@ pub struct SpecHash {
     pub broker: String,
 }
 
-/// Fields that change no running pod.
-const NON_POD_FIELDS: [&str; 14] = [
-    "console", // its pod restarts alone
-    "networkPolicy",
-    "paused",
-    "hibernated",
-    "updates",
-    "nameServer.replicas",
-    "nameServer.storage",
-    "broker.groups",
-    "broker.scaleIn",
-    "broker.rebalanceTopics",
-    "broker.fenced",
-    "broker.replicasPerGroup",
-    "broker.storage",
-    "broker.namePrefix", // cannot be changed
-];
-
 impl SpecHash {
+    /// The patterns have no `..`, so that a new field does not compile until it is either hashed
+    /// or marked with `_` as one that changes no running pod.
     pub fn from_spec(spec: &RocketClusterSpec) -> Self {
-        // Types of this crate always serialize.
-        let written = serde_json::to_value(spec).unwrap_or_default();
-        // Fields with a default that came later are here, too. Otherwise an upgrade would look like
-        // a change by the user.
-        let defaults = json!({
-            "broker": BrokerSpec::default(),
-            "nameServer": NameServerSpec::default(),
-            "security": {"authentication": {"brokersPassword": 1}},
-        });
-        let mut lines = Vec::new();
-        flatten("", &written, &defaults, &mut lines);
-        lines.sort();
-        let without = |other: &[&str]| {
-            let left_out = |line: &String| {
-                let under = |field: &&str| {
-                    let rest = line.strip_prefix(*field);
-                    rest.is_some_and(|rest| rest.starts_with(['.', '[', '=']))
-                };
-                NON_POD_FIELDS.iter().any(under) || other.iter().any(under) || is_dynamic(line)
-            };
-            let lines: Vec<String> = lines.iter().filter(|l| !left_out(l)).cloned().collect();
-            config_hash(lines.join("\n").as_bytes())
-        };
+        let RocketClusterSpec {
+            mode,
+            cluster_name,
+            name_server,
+            broker,
+            image,
+            labels,
+            access,
+            security,
+            console: _,
+            network_policy: _,
+            paused: _,
+            hibernated: _,
+            updates: _,
+        } = spec;
+        let tls = security.as_ref().map(
+            |SecuritySpec {
+                 tls,
+                 authentication: _,
+             }| tls,
+        );
         Self {
-            name_server: without(&["broker", "mode", "security.authentication"]),
-            broker: without(&["nameServer"]),
+            name_server: fingerprint(&json!({
+                "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
+                "security": {"tls": tls}, "nameServer": name_server_fields(name_server),
+            })),
+            broker: fingerprint(&json!({
+                "clusterName": cluster_name, "image": image, "labels": labels, "access": access,
+                "security": security, "mode": mode, "broker": broker_fields(broker),
+            })),
         }
     }
 }
 
-/// Whether the line is a key that a running broker takes.
-fn is_dynamic(line: &str) -> bool {
-    line.strip_prefix("broker.config.")
-        .and_then(|rest| rest.split_once('='))
-        .is_some_and(|(key, _)| keys::is_dynamic(key))
+fn name_server_fields(spec: &NameServerSpec) -> Value {
+    let NameServerSpec {
+        config,
+        resources,
+        pod,
+        replicas: _,
+        storage: _,
+    } = spec;
+    json!({"config": config, "resources": resources, "pod": pod})
+}
+
+fn broker_fields(spec: &BrokerSpec) -> Value {
+    let BrokerSpec {
+        config,
+        backup,
+        restore,
+        resources,
+        pod,
+        groups: _,
+        scale_in: _,
+        rebalance_topics: _,
+        replicas_per_group: _,
+        fenced: _,
+        name_prefix: _,
+        storage: _,
+    } = spec;
+    let mut config = config.0.clone();
+    config.retain(|key, _| !keys::is_dynamic(key));
+    json!({
+        "config": config, "backup": backup, "restore": restore, "resources": resources, "pod": pod,
+    })
+}
+
+fn fingerprint(fields: &Value) -> String {
+    // Fields with a default that came later are here, too. Otherwise an upgrade would look like a
+    // change by the user.
+    let defaults = json!({
+        "broker": BrokerSpec::default(),
+        "nameServer": NameServerSpec::default(),
+        "security": {"authentication": {"brokersPassword": 1}},
+    });
+    let mut lines = Vec::new();
+    flatten("", fields, &defaults, &mut lines);
+    lines.sort();
+    config_hash(lines.join("\n").as_bytes())
 }
 
 /// Adds a line `path=value` for every value that differs from its default. A value that is off or
@@ -90,7 +118,8 @@ fn flatten(path: &str, value: &Value, default: &Value, lines: &mut Vec<String>) 
                 flatten(&format!("{path}[{at}]"), item, &Value::Null, lines);
             }
         }
-        Value::Null | Value::Bool(false) if default.is_null() => {}
+        Value::Null => {}
+        Value::Bool(false) if default.is_null() => {}
         value if value == default => {}
         value => lines.push(format!("{path}={value}")),
     }

@@ -22,17 +22,21 @@ use self::remedies::with_remedy;
 pub use self::scale_in::{REMEDY as SCALE_IN_REMEDY, message as removal};
 use crate::api::{
     BrokerGroupStatus, BrokerStatus, GrpcStatus, NameServersStatus, ReplicaRole,
-    RocketClusterStatus, WaitStatus,
+    RocketClusterStatus, ScaleInStatus, WaitStatus,
 };
 use crate::build::{
     BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT,
-    NAME_SERVER_PORT, configured_role, names,
+    NAME_SERVER_PORT, configured_role,
 };
+use crate::names;
 use crate::plan::group::{BrokerGroupState, RaftGroupState};
 use crate::plan::{
-    DesiredPod, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED, ReconcilePlan,
-    UnhealthyPod, check_healthy, desired_pods, parallel_restart, settings_version, volume_size,
+    DesiredPod, Disruption, ObservedCluster, ObservedPod, QUORUM_AT_RISK, REBUILD_REFUSED,
+    ReconcilePlan, UnhealthyPod, check_healthy, desired_pods, parallel_restart, settings_version,
+    volume_size,
 };
+use crate::ports::host_port;
+pub use crate::upgrade_queue::UPDATE_PENDING;
 use crate::upgrade_queue::{UPDATING, WAITS_FOR_TURN};
 use crate::validate::ValidatedCluster;
 
@@ -43,8 +47,6 @@ pub const PROGRESSING: &str = "Progressing";
 /// The user has to do something.
 pub const DEGRADED: &str = "Degraded";
 
-/// The pods still have the settings of another version of the operator.
-pub const UPDATE_PENDING: &str = "UpdatePending";
 /// The spec protects less than it seems to. This condition exists only while it is true.
 pub const SECURITY_WARNING: &str = "SecurityWarning";
 
@@ -84,6 +86,15 @@ pub(crate) struct ConditionUpdate {
 }
 
 impl ConditionUpdate {
+    /// Makes the condition true. The first cause determines its reason.
+    fn add_cause(&mut self, reason: &str, message: String) {
+        if self.status {
+            self.message = format!("{}; {message}", self.message);
+        } else {
+            *self = Self::new(self.kind, true, reason, message);
+        }
+    }
+
     pub(crate) fn new(
         kind: &'static str,
         truth: bool,
@@ -123,99 +134,13 @@ pub fn status(
         .iter()
         .filter_map(|w| Some((w, well(w).err()?.why)))
         .collect();
-    let troubles: Vec<String> = unwell.iter().map(|(_, why)| why.clone()).collect();
     let mut waiting = waits(plan, &unwell, previous, now);
 
     let rolls = is_rolling(plan, previous);
-    let ready = if !troubles.is_empty()
-        && rolls
-        && is_planned(cluster, observed, &unwell, &waiting, previous, now)
-    {
-        let message = format!("a rolling restart goes on; {}", list(&troubles));
-        ConditionUpdate::new(READY, true, ROLLING, message)
-    } else if troubles.is_empty() {
-        ConditionUpdate::new(
-            READY,
-            true,
-            "AllRegistered",
-            format!(
-                "{}, {brokers_well} of {brokers} brokers registered and ready",
-                plural(name_servers, "name server")
-            ),
-        )
-    } else {
-        let reason = if name_servers_well < name_servers {
-            "NameServersNotReady"
-        } else {
-            "BrokersNotRegistered"
-        };
-        ConditionUpdate::new(READY, false, reason, list(&troubles))
-    };
-
+    let planned = rolls && is_planned(cluster, observed, &unwell, &waiting, previous, now);
+    let ready = ready_condition(&unwell, planned, name_servers, brokers);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
-    let progressing = if cluster.paused {
-        ConditionUpdate::new(
-            PROGRESSING,
-            false,
-            "Paused",
-            "spec.paused is true: the operator changes nothing",
-        )
-    } else if cluster.hibernated && plan.waiting.is_none() {
-        let message = "spec.hibernated is true: no pod runs, and all volumes stay";
-        ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
-    } else if let Some(rebuild) = &plan.rebuild {
-        let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
-        ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
-    } else if let Some(restart) = &plan.restart {
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            ROLLING,
-            format!(
-                "restarting {}{} ({}), {} to go",
-                restart.pod,
-                match plan.parallel_restarts.len() {
-                    0 => String::new(),
-                    others => format!(" and {} of other groups", plural(others, "broker")),
-                },
-                restart.why,
-                plan.outdated.len()
-            ),
-        )
-    } else if let Some(step) = &plan.member_step {
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            "ChangingMembers",
-            format!("{} {}: {}", step.group, step.change, step.why),
-        )
-    } else if plan.at_risk {
-        let waiting = plan.waiting.as_deref().unwrap_or_default();
-        ConditionUpdate::new(PROGRESSING, true, QUORUM_AT_RISK, waiting)
-    } else if !plan.outdated.is_empty() {
-        let waiting = plan.waiting.as_deref().unwrap_or("the next look");
-        ConditionUpdate::new(
-            PROGRESSING,
-            true,
-            ROLLING,
-            format!(
-                "{} to restart; waiting: {waiting}",
-                plural(plan.outdated.len(), "pod")
-            ),
-        )
-    } else if let (Some(row), None) = (&scale_in, &plan.waiting) {
-        ConditionUpdate::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
-    } else if let Some(waiting) = &plan.waiting {
-        let reason = if rolls { ROLLING } else { "Waiting" };
-        ConditionUpdate::new(PROGRESSING, true, reason, waiting.clone())
-    } else {
-        ConditionUpdate::new(
-            PROGRESSING,
-            false,
-            "UpToDate",
-            "everything runs as requested",
-        )
-    };
+    let progressing = progressing_condition(plan, scale_in.as_ref(), rolls);
 
     // `Ready` is about messages, so it does not depend on the console.
     waiting.extend(console::wait(cluster, observed, previous, now));
@@ -227,16 +152,7 @@ pub fn status(
         overdue_backups(observed),
     ];
     for (reason, message) in others.into_iter().flatten() {
-        degraded = if degraded.status {
-            ConditionUpdate::new(
-                DEGRADED,
-                true,
-                degraded.reason,
-                format!("{}; {message}", degraded.message),
-            )
-        } else {
-            ConditionUpdate::new(DEGRADED, true, reason, message)
-        };
+        degraded.add_cause(reason, message);
     }
 
     let for_tools = kstatus_condition(plan, &progressing, &degraded);
@@ -256,58 +172,22 @@ pub fn status(
     }
 
     let generation = cluster.generation;
-    let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
-    let nodes = names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
-    let node_list: Vec<String> = (0..cluster.name_server.replicas)
-        .map(|ordinal| {
-            format!(
-                "{}.{nodes}:{NAME_SERVER_PORT}",
-                names::name_server_pod(&cluster.name, ordinal)
-            )
-        })
-        .collect();
     let mut rows: Vec<BrokerStatus> = wanted
         .iter()
         .filter(|w| w.component == ClusterComponent::Broker)
         .map(|w| broker_status(plan, observed, w, &groups, well(w).is_ok()))
         .collect();
     rows.sort_by_key(|row| natural_sort_key(&row.pod));
-    // The first broker of each group has what was restored, and the others copy it.
-    let first_ones =
-        (0..cluster.broker.groups).map(|group| names::broker_pod(&cluster.name, group, 0));
-    let has_begun = !cluster.hibernated
-        && brokers > 0
-        && first_ones
-            .into_iter()
-            .all(|pod| rows.iter().any(|row| row.pod == pod && row.ready));
 
     RocketClusterStatus {
         observed_generation: generation,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
         conditions: conditions(says, generation, previous, now),
-        name_servers: Some(NameServersStatus {
-            ready: i32::try_from(name_servers_well).unwrap_or(i32::MAX),
-            replicas: cluster.name_server.replicas,
-            address: format!("{client}:{NAME_SERVER_PORT}"),
-            cluster_ip_address: observed
-                .name_server_ip
-                .as_ref()
-                .map(|ip| host_port(ip, NAME_SERVER_PORT)),
-            http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
-            external_address: observed.external.name_servers.clone(),
-            nodes: Some(node_list.join(";")),
-        }),
-        grpc: (cluster.broker.groups > 0).then(|| {
-            let group = names::broker_group(&cluster.name, 0);
-            let host = names::service_host(&group, &cluster.namespace);
-            GrpcStatus {
-                address: format!("{host}:{BROKER_GRPC_PORT}"),
-                external_address: observed.external.grpc_endpoints(),
-            }
-        }),
+        name_servers: Some(name_servers_status(cluster, observed, name_servers_well)),
+        grpc: grpc_status(cluster, observed),
         restored: cluster.broker.restore.is_some()
-            && (previous.is_some_and(|status| status.restored) || has_begun),
+            && (previous.is_some_and(|status| status.restored) || has_started(cluster, &rows)),
         brokers: rows,
         console: console::console_status(cluster, observed),
         waiting,
@@ -332,6 +212,151 @@ pub fn status(
         ready_brokers: Some(format!("{brokers_well}/{brokers}")),
         ready_name_servers: Some(format!("{name_servers_well}/{name_servers}")),
     }
+}
+
+/// `planned`: the unhealthy pods are those of a rolling restart.
+fn ready_condition(
+    unhealthy: &[(&DesiredPod, String)],
+    planned: bool,
+    name_servers: usize,
+    brokers: usize,
+) -> ConditionUpdate {
+    let problems: Vec<String> = unhealthy.iter().map(|(_, why)| why.clone()).collect();
+    if problems.is_empty() {
+        let name_servers = plural(name_servers, "name server");
+        let message =
+            format!("{name_servers}, {brokers} of {brokers} brokers registered and ready");
+        ConditionUpdate::new(READY, true, "AllRegistered", message)
+    } else if planned {
+        let message = format!("a rolling restart goes on; {}", list(&problems));
+        ConditionUpdate::new(READY, true, ROLLING, message)
+    } else if unhealthy
+        .iter()
+        .any(|(pod, _)| pod.component == ClusterComponent::NameServer)
+    {
+        ConditionUpdate::new(READY, false, "NameServersNotReady", list(&problems))
+    } else {
+        ConditionUpdate::new(READY, false, "BrokersNotRegistered", list(&problems))
+    }
+}
+
+fn progressing_condition(
+    plan: &ReconcilePlan,
+    scale_in: Option<&ScaleInStatus>,
+    rolls: bool,
+) -> ConditionUpdate {
+    let cluster = &plan.cluster;
+    if cluster.paused {
+        ConditionUpdate::new(
+            PROGRESSING,
+            false,
+            "Paused",
+            "spec.paused is true: the operator changes nothing",
+        )
+    } else if cluster.hibernated && plan.waiting.is_none() {
+        let message = "spec.hibernated is true: no pod runs, and all volumes stay";
+        ConditionUpdate::new(PROGRESSING, false, "Hibernated", message)
+    } else if let Some(Disruption::Rebuild(rebuild)) = &plan.disruption {
+        let message = format!("restarting {}: {}", rebuild.pod, rebuild.why);
+        ConditionUpdate::new(PROGRESSING, true, ROLLING, message)
+    } else if let [restart, others @ ..] = plan.restarts() {
+        ConditionUpdate::new(
+            PROGRESSING,
+            true,
+            ROLLING,
+            format!(
+                "restarting {}{} ({}), {} to go",
+                restart.pod,
+                match others.len() {
+                    0 => String::new(),
+                    others => format!(" and {} of other groups", plural(others, "broker")),
+                },
+                restart.why,
+                plan.outdated.len()
+            ),
+        )
+    } else if let Some(step) = plan.member_step() {
+        ConditionUpdate::new(
+            PROGRESSING,
+            true,
+            "ChangingMembers",
+            format!("{} {}: {}", step.group, step.change, step.why),
+        )
+    } else if plan.at_risk {
+        let waiting = plan.waiting.as_deref().unwrap_or_default();
+        ConditionUpdate::new(PROGRESSING, true, QUORUM_AT_RISK, waiting)
+    } else if !plan.outdated.is_empty() {
+        let waiting = plan.waiting.as_deref().unwrap_or("the next look");
+        ConditionUpdate::new(
+            PROGRESSING,
+            true,
+            ROLLING,
+            format!(
+                "{} to restart; waiting: {waiting}",
+                plural(plan.outdated.len(), "pod")
+            ),
+        )
+    } else if let (Some(row), None) = (scale_in, &plan.waiting) {
+        ConditionUpdate::new(PROGRESSING, true, scale_in::SCALING_IN, row.message.clone())
+    } else if let Some(waiting) = &plan.waiting {
+        let reason = if rolls { ROLLING } else { "Waiting" };
+        ConditionUpdate::new(PROGRESSING, true, reason, waiting.clone())
+    } else {
+        ConditionUpdate::new(
+            PROGRESSING,
+            false,
+            "UpToDate",
+            "everything runs as requested",
+        )
+    }
+}
+
+fn name_servers_status(
+    cluster: &ValidatedCluster,
+    observed: &ObservedCluster,
+    ready: usize,
+) -> NameServersStatus {
+    let client = names::service_host(&names::name_server(&cluster.name), &cluster.namespace);
+    let nodes = names::service_host(&names::name_server_nodes(&cluster.name), &cluster.namespace);
+    let node_list: Vec<String> = (0..cluster.name_server.replicas)
+        .map(|ordinal| {
+            format!(
+                "{}.{nodes}:{NAME_SERVER_PORT}",
+                names::name_server_pod(&cluster.name, ordinal)
+            )
+        })
+        .collect();
+    NameServersStatus {
+        ready: i32::try_from(ready).unwrap_or(i32::MAX),
+        replicas: cluster.name_server.replicas,
+        address: format!("{client}:{NAME_SERVER_PORT}"),
+        cluster_ip_address: observed
+            .name_server_ip
+            .as_ref()
+            .map(|ip| host_port(ip, NAME_SERVER_PORT)),
+        http_address: Some(format!("http://{client}:{NAME_SERVER_PORT}")),
+        external_address: observed.external.name_servers.clone(),
+        nodes: Some(node_list.join(";")),
+    }
+}
+
+fn grpc_status(cluster: &ValidatedCluster, observed: &ObservedCluster) -> Option<GrpcStatus> {
+    (cluster.broker.groups > 0).then(|| {
+        let group = names::broker_group(&cluster.name, 0);
+        let host = names::service_host(&group, &cluster.namespace);
+        GrpcStatus {
+            address: format!("{host}:{BROKER_GRPC_PORT}"),
+            external_address: observed.external.grpc_endpoints(),
+        }
+    })
+}
+
+/// Whether the first broker of each group is ready. It has what was restored; the others copy it.
+fn has_started(cluster: &ValidatedCluster, brokers: &[BrokerStatus]) -> bool {
+    !brokers.is_empty()
+        && (0..cluster.broker.groups)
+            .map(|group| names::broker_pod(&cluster.name, group, 0))
+            .all(|pod| brokers.iter().any(|row| row.pod == pod && row.ready))
 }
 
 /// Brokers whose stores have not been backed up for too long.
@@ -763,7 +788,7 @@ fn groups_at_minimum_quorum(
     groups: &[BrokerGroupState],
     is_missing: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    if plan.member_step.is_some() {
+    if plan.member_step().is_some() {
         return None;
     }
     let sentences: Vec<String> = groups
@@ -906,15 +931,6 @@ fn broker_status(
         up_to_date: pod.is_some() && !plan.outdated.iter().any(|o| o.pod == wanted.pod),
         version: report.and_then(|report| report.version.clone()),
         config_hash: report.and_then(|report| report.config_hash.clone()),
-    }
-}
-
-/// `10.0.0.1:80` or `[::1]:80`.
-pub fn host_port(ip: &str, port: i32) -> String {
-    if ip.contains(':') {
-        format!("[{ip}]:{port}")
-    } else {
-        format!("{ip}:{port}")
     }
 }
 

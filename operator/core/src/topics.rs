@@ -9,35 +9,25 @@
 //! the operator notes the names that are to be deleted with their objects, and looks for those that
 //! have no object any more.
 
+mod patch;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use serde_json::{Map, Value, json};
+use protocol::body::{PERM_READ, PERM_WRITE, PolicyEntryInfo};
 
+use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
+pub use self::patch::{MetadataEntry, UserAccount};
 use crate::api::{
     CleanupPolicy, MessageType, MetadataResourceStatus, RetentionPolicy, RocketConsumerGroup,
     RocketTopic, RocketUser, RocketUserSpec, TopicPermission,
 };
-use crate::build::names;
+use crate::names;
+use crate::plan::scaling::{FIFO, TopicSummary};
 use crate::status::{ConditionUpdate, READY, RECONCILING, STALLED, condition, list};
 
-/// The fields of a topic, consumer group or user in a broker, with upstream's names.
-pub type MetadataFields = Map<String, Value>;
 /// Topics, consumer groups or users of a broker, by name.
-pub type MetadataTable = BTreeMap<String, MetadataFields>;
-
-const READ_QUEUES: &str = "readQueueNums";
-const WRITE_QUEUES: &str = "writeQueueNums";
-const ATTRIBUTES: &str = "attributes";
-const CLEANUP_POLICY: &str = "cleanup.policy";
-/// Attribute of a topic: the type of its messages (5.x).
-pub const MESSAGE_TYPE: &str = "message.type";
-/// Value of [`MESSAGE_TYPE`] for messages with an order.
-pub const FIFO: &str = "FIFO";
-/// Topics without the attribute have this cleanup policy.
-const DELETE: &str = "DELETE";
-/// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.
-const NEW_TOPIC_QUEUES: i32 = 8;
+pub type MetadataTable = BTreeMap<String, MetadataEntry>;
 
 /// What an object stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -72,16 +62,6 @@ impl MetadataKind {
             Self::User => "spec.user",
         }
     }
-
-    /// The fields of a new row that differ from the protocol's defaults.
-    fn initial_fields(self) -> MetadataFields {
-        match self {
-            Self::Topic => {
-                fields(json!({READ_QUEUES: NEW_TOPIC_QUEUES, WRITE_QUEUES: NEW_TOPIC_QUEUES}))
-            }
-            Self::ConsumerGroup | Self::User => MetadataFields::new(),
-        }
-    }
 }
 
 /// An object that stands for a topic or a consumer group.
@@ -95,9 +75,9 @@ pub struct DesiredMetadata {
     /// The name in RocketMQ.
     pub name: String,
     /// The fields that the spec has.
-    pub settings: MetadataFields,
+    patch: MetadataPatch,
     pub when_deleted: RetentionPolicy,
-    /// The Secret of a user. Its password becomes one of the settings.
+    /// The Secret of a user. Its password becomes part of the patch.
     pub secret: Option<String>,
     /// Why the brokers cannot get it yet, as a sentence: only the user can help.
     pub problem: Option<String>,
@@ -122,9 +102,9 @@ impl MetadataResource for RocketTopic {
     fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
         let permission = spec.permission.map(|permission| match permission {
-            TopicPermission::ReadWrite => 6,
-            TopicPermission::ReadOnly => 4,
-            TopicPermission::WriteOnly => 2,
+            TopicPermission::ReadWrite => PERM_READ | PERM_WRITE,
+            TopicPermission::ReadOnly => PERM_READ,
+            TopicPermission::WriteOnly => PERM_WRITE,
         });
         let message_type = spec.message_type.map(|kind| match kind {
             MessageType::Normal => "NORMAL",
@@ -137,17 +117,16 @@ impl MetadataResource for RocketTopic {
             CleanupPolicy::Delete => DELETE,
             CleanupPolicy::Compaction => "COMPACTION",
         });
-        let attributes = fields(json!({MESSAGE_TYPE: message_type, CLEANUP_POLICY: cleanup}));
-        let mut settings = fields(
-            json!({READ_QUEUES: spec.queues, WRITE_QUEUES: spec.queues, "perm": permission}),
-        );
-        if !attributes.is_empty() {
-            settings.insert(ATTRIBUTES.to_owned(), attributes.into());
-        }
+        let patch = MetadataPatch::Topic(TopicPatch {
+            queues: spec.queues,
+            perm: permission,
+            message_type,
+            cleanup_policy: cleanup,
+        });
         declaration(
             &self.metadata,
             spec.topic.as_ref(),
-            settings,
+            patch,
             spec.when_deleted,
             self.status.as_ref(),
         )
@@ -163,17 +142,17 @@ impl MetadataResource for RocketConsumerGroup {
 
     fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
-        let settings = fields(json!({
-            "consumeEnable": spec.enabled,
-            "consumeBroadcastEnable": spec.broadcasting,
-            "consumeMessageOrderly": spec.ordered,
-            "retryMaxTimes": spec.max_retries,
-            "retryQueueNums": spec.retry_queues,
-        }));
+        let patch = MetadataPatch::ConsumerGroup(ConsumerGroupPatch {
+            enabled: spec.enabled,
+            broadcasting: spec.broadcasting,
+            ordered: spec.ordered,
+            max_retries: spec.max_retries,
+            retry_queues: spec.retry_queues,
+        });
         declaration(
             &self.metadata,
             spec.group.as_ref(),
-            settings,
+            patch,
             spec.when_deleted,
             self.status.as_ref(),
         )
@@ -183,7 +162,7 @@ impl MetadataResource for RocketConsumerGroup {
 fn declaration(
     meta: &ObjectMeta,
     name: Option<&String>,
-    settings: MetadataFields,
+    patch: MetadataPatch,
     when_deleted: RetentionPolicy,
     status: Option<&MetadataResourceStatus>,
 ) -> DesiredMetadata {
@@ -193,7 +172,7 @@ fn declaration(
         uid: meta.uid.clone(),
         created: meta.creation_timestamp.clone(),
         generation: meta.generation,
-        settings,
+        patch,
         when_deleted,
         secret: None,
         problem: None,
@@ -201,13 +180,6 @@ fn declaration(
         object,
     }
 }
-
-/// Fields of a user in a broker.
-const PASSWORD: &str = "password";
-const USER_TYPE: &str = "userType";
-const USER_STATUS: &str = "userStatus";
-/// The permissions of a user, ordered by their resources.
-const PERMISSIONS: &str = "permissions";
 
 impl MetadataResource for RocketUser {
     const KIND: MetadataKind = MetadataKind::User;
@@ -218,12 +190,11 @@ impl MetadataResource for RocketUser {
 
     fn declaration(&self) -> DesiredMetadata {
         let spec = &self.spec;
-        let user_type = if spec.super_user { "Super" } else { "Normal" };
-        let settings = fields(json!({
-            USER_TYPE: user_type,
-            USER_STATUS: "enable",
-            PERMISSIONS: permissions(spec),
-        }));
+        let patch = MetadataPatch::User(UserPatch {
+            password: None,
+            super_user: spec.super_user,
+            permissions: Some(permissions(spec)),
+        });
         let object = self.metadata.name.as_deref().unwrap_or_default();
         let secret = spec.secret_name.clone();
         DesiredMetadata {
@@ -231,7 +202,7 @@ impl MetadataResource for RocketUser {
             ..declaration(
                 &self.metadata,
                 spec.user.as_ref(),
-                settings,
+                patch,
                 RetentionPolicy::Delete,
                 self.status.as_ref(),
             )
@@ -240,13 +211,13 @@ impl MetadataResource for RocketUser {
 }
 
 /// The permissions as brokers return them: one for each resource.
-fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
+fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     let tools = if spec.consume.is_empty() {
         Vec::new()
     } else {
         vec!["TOOLS_CONSUMER".to_owned()]
     };
-    let mut actions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut all = BTreeMap::new();
     for (names, kind, action) in [
         (&spec.publish, "Topic", "Pub"),
         (&spec.consume, "Topic", "Sub"),
@@ -259,20 +230,30 @@ fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
         (&tools, "Group", "Sub"),
     ] {
         for name in names {
-            let of_resource = actions.entry(format!("{kind}:{name}")).or_default();
-            if !of_resource.contains(&action) {
-                of_resource.push(action);
+            let entry = all
+                .entry(format!("{kind}:{name}"))
+                .or_insert_with_key(|resource| PolicyEntryInfo {
+                    resource: resource.clone(),
+                    decision: "Allow".to_owned(),
+                    ..PolicyEntryInfo::default()
+                });
+            if !entry.actions.iter().any(|granted| granted == action) {
+                entry.actions.push(action.to_owned());
             }
         }
     }
-    let by_lists = actions.into_iter().map(|(resource, actions)| {
-        let entry = json!({"actions": actions, "decision": "Allow", "resource": resource});
-        (resource, entry)
-    });
-    let mut all: BTreeMap<String, Value> = by_lists.collect();
     for permission in &spec.permissions {
-        // It has the same fields.
-        let entry = serde_json::to_value(permission).unwrap_or_default();
+        // The variants have the names of the protocol.
+        let entry = PolicyEntryInfo {
+            resource: permission.resource.clone(),
+            actions: permission
+                .actions
+                .iter()
+                .map(|action| format!("{action:?}"))
+                .collect(),
+            decision: format!("{:?}", permission.decision),
+            source_ips: permission.source_ips.clone(),
+        };
         all.insert(permission.resource.clone(), entry);
     }
     all.into_values().collect()
@@ -281,7 +262,6 @@ fn permissions(spec: &RocketUserSpec) -> Vec<Value> {
 /// The first user of a cluster, whose name and password are in a Secret. No object may have the
 /// same name.
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
-    let settings = json!({PASSWORD: password, USER_TYPE: "Super", USER_STATUS: "enable"});
     DesiredMetadata {
         object: secret.to_owned(),
         uid: None,
@@ -289,7 +269,11 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         created: None,
         generation: None,
         name: name.to_owned(),
-        settings: fields(settings),
+        patch: MetadataPatch::User(UserPatch {
+            password: Some(password.to_owned()),
+            super_user: true,
+            permissions: None,
+        }),
         when_deleted: RetentionPolicy::Retain,
         secret: None,
         problem: None,
@@ -307,17 +291,10 @@ impl DesiredMetadata {
 
     /// Adds the password of a user.
     pub fn set_password(&mut self, password: &str) {
-        self.settings.insert(PASSWORD.to_owned(), password.into());
+        if let MetadataPatch::User(user) = &mut self.patch {
+            user.password = Some(password.to_owned());
+        }
     }
-}
-
-/// The fields of an object that are not null.
-fn fields(object: Value) -> MetadataFields {
-    let Value::Object(mut fields) = object else {
-        return MetadataFields::new();
-    };
-    fields.retain(|_, value| !value.is_null());
-    fields
 }
 
 /// A broker group, as far as objects are concerned.
@@ -364,9 +341,9 @@ pub fn pin_ordered_topics(brokers: &mut [BrokerGroupMetadata], rebalanced: &[Str
     }
 }
 
-fn is_ordered(row: &MetadataFields) -> bool {
-    let kind = row.get(ATTRIBUTES).and_then(|all| all.get(MESSAGE_TYPE));
-    row.get("order") == Some(&Value::Bool(true)) || kind.is_some_and(|kind| kind == FIFO)
+fn is_ordered(row: &MetadataEntry) -> bool {
+    row.as_topic()
+        .is_some_and(|topic| TopicSummary::from(topic).ordered)
 }
 
 /// What has to be done.
@@ -386,8 +363,8 @@ pub struct MetadataChange {
     pub broker: String,
     pub name: String,
     /// `None` if the broker does not have it.
-    pub before: Option<MetadataFields>,
-    pub after: MetadataFields,
+    pub before: Option<MetadataEntry>,
+    pub after: MetadataEntry,
 }
 
 /// A topic or consumer group whose object was deleted.
@@ -420,12 +397,12 @@ pub fn plan(
             let is_left_out =
                 broker.leaves && kind != MetadataKind::User || broker.without.contains(*name);
             let is_impossible =
-                owner.problem.is_some() || conflicting_cleanup_policy(owner, before).is_some();
+                owner.problem.is_some() || owner.patch.conflicting_cleanup_policy(before).is_some();
             if before.is_none() && is_left_out || is_impossible {
                 continue;
             }
             let in_use = broker.in_use.get(*name).copied();
-            let after = desired_fields(kind, owner, before, in_use);
+            let after = owner.patch.apply(name, before, in_use);
             if before != Some(&after) {
                 plan.changes.push(MetadataChange {
                     broker: broker.name.clone(),
@@ -467,74 +444,20 @@ fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> 
     owners
 }
 
-fn number(settings: &MetadataFields, field: &str) -> Option<i32> {
-    settings.get(field)?.as_i64()?.try_into().ok()
-}
-
 /// The topics that have more queues to read than their objects ask for. Before these queues are
 /// taken away, somebody has to find out which of them still have messages.
 pub fn shrinking(declarations: &[DesiredMetadata], table: &MetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
-        let wanted = number(&owner.settings, READ_QUEUES)?;
-        let there = table.get(name)?;
+        let wanted = owner.patch.queues()?;
+        let there = table.get(name)?.as_topic()?;
         // Producers still write to them otherwise.
-        let no_more_writes = number(there, WRITE_QUEUES)? <= wanted;
-        (no_more_writes && number(there, READ_QUEUES)? > wanted).then(|| name.to_owned())
+        let no_more_writes = there.write_queue_nums <= wanted;
+        (no_more_writes && there.read_queue_nums > wanted).then(|| name.to_owned())
     };
     owners(declarations)
         .into_iter()
         .filter_map(shrinks)
         .collect()
-}
-
-/// What a broker should have.
-fn desired_fields(
-    kind: MetadataKind,
-    declaration: &DesiredMetadata,
-    before: Option<&MetadataFields>,
-    in_use: Option<i32>,
-) -> MetadataFields {
-    let mut after = before.cloned().unwrap_or_else(|| kind.initial_fields());
-    for (field, value) in &declaration.settings {
-        if field != ATTRIBUTES {
-            after.insert(field.clone(), value.clone());
-            continue;
-        }
-        let attributes = after.entry(ATTRIBUTES).or_insert_with(|| json!({}));
-        let (Some(attributes), Some(wanted)) = (attributes.as_object_mut(), value.as_object())
-        else {
-            continue;
-        };
-        for (key, value) in wanted {
-            let is_default = before.is_some() && key == CLEANUP_POLICY && value == DELETE;
-            if !is_default || attributes.contains_key(key) {
-                attributes.insert(key.clone(), value.clone());
-            }
-        }
-    }
-    // Consumers could not read the messages in queues that are taken away.
-    let readable = before.and_then(|before| number(before, READ_QUEUES));
-    if let (Some(readable), Some(wanted)) = (readable, number(&after, READ_QUEUES))
-        && wanted < readable
-    {
-        let kept = in_use.unwrap_or(readable).clamp(wanted, readable);
-        after.insert(READ_QUEUES.to_owned(), kept.into());
-    }
-    after
-}
-
-/// The cleanup policy of a topic that exists with another one than its object asks for.
-fn conflicting_cleanup_policy(
-    declaration: &DesiredMetadata,
-    before: Option<&MetadataFields>,
-) -> Option<String> {
-    let policy = |settings: &MetadataFields| {
-        let policy = settings.get(ATTRIBUTES)?.get(CLEANUP_POLICY)?;
-        policy.as_str().map(str::to_uppercase)
-    };
-    let wanted = policy(&declaration.settings)?;
-    let there = policy(before?).unwrap_or_else(|| DELETE.to_owned());
-    (there != wanted).then_some(there)
 }
 
 /// Why a change was not made.
@@ -624,7 +547,7 @@ pub fn status(
             without.push(own.clone());
             continue;
         }
-        if let Some(there) = conflicting_cleanup_policy(declaration, before) {
+        if let Some(there) = declaration.patch.conflicting_cleanup_policy(before) {
             refused.push(format!("spec.cleanupPolicy: {own} has the topic {name} with {there}, and brokers cannot change it: remove the field, or delete the topic first"));
             continue;
         }
@@ -635,9 +558,9 @@ pub fn status(
             Some(failure) => waits.push(format!("{own} did not answer: {}", failure.why)),
             None => {
                 let in_use = broker.in_use.get(name).copied();
-                let after = desired_fields(kind, declaration, before, in_use);
-                let readable = number(&after, READ_QUEUES).unwrap_or(0);
-                let asked = number(&declaration.settings, READ_QUEUES).unwrap_or(readable);
+                let after = declaration.patch.apply(name, before, in_use);
+                let readable = after.as_topic().map_or(0, |topic| topic.read_queue_nums);
+                let asked = declaration.patch.queues().unwrap_or(readable);
                 if readable > asked {
                     left.push(format!(
                         "consumers still read {readable} queues of {own}, until the messages in them have expired"

@@ -9,7 +9,9 @@ use k8s_openapi::jiff::tz::TimeZone;
 use k8s_openapi::jiff::{Timestamp, ToSpan};
 
 use crate::api::{DayOfWeek, MaintenanceWindow, RocketCluster, UpdatePolicy, UpdatesSpec};
-use crate::status::UPDATE_PENDING;
+
+/// Condition: the pods still have the settings of another version of the operator.
+pub const UPDATE_PENDING: &str = "UpdatePending";
 
 /// With a version as its value, this annotation lets the update to this version begin at once.
 pub const ANNOTATION_UPDATE_TO: &str = "rocketcluster.io/update-to";

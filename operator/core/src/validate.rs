@@ -3,6 +3,8 @@
 //! It also repeats the rules of the API server, because the laptop runner has no API server, and an
 //! old definition may be installed.
 
+mod security;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -10,20 +12,21 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{LocalObjectReference, ResourceRequirements};
 use k8s_openapi::jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::security::{PasswordRotation, SecuritySettings, TlsSettings};
 use crate::api::{
     AccessSpec, AntiAffinity, AuthProxySpec, BackupSpec, ClusterMode, ConfigProperties,
     ConsoleIngressSpec, ConsoleSpec, MAX_GROUPS, MAX_NAME_LENGTH, MAX_NAME_SERVERS,
     MAX_REPLICAS_PER_GROUP, NetworkPolicySpec, PodOverrides, PullPolicy, RestoreSpec,
     RocketCluster, RocketClusterSpec, ScaleInSpec, SecurityMode, StorageSpec, UpdatesSpec,
 };
-use crate::build::security::TLS_VOLUMES;
-use crate::build::{BACKUP, RESTORE, names};
-use crate::security::SecuritySettings;
+use crate::keys;
+use crate::names::{self, BACKUP, RESTORE, TLS_VOLUMES};
+use crate::ports::external_ports;
 use crate::spec_hash::SpecHash;
 use crate::upgrade_queue::time_zone;
-use crate::{access, keys};
 
 /// The defaults with which the operator (or the laptop runner) was installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +145,7 @@ pub struct ValidatedConsole {
 }
 
 /// Why a whole group takes no new messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupCloseReason {
     /// It is new and does not have all topics and consumer groups yet.
     Joining,
@@ -301,47 +304,8 @@ pub fn validate(
         .replicas
         .unwrap_or_else(|| mode.default_name_servers());
     problems.range("spec.nameServer.replicas", name_servers, MAX_NAME_SERVERS);
-    // A number that was left out is no wish to remove groups.
-    let there = match mode {
-        ClusterMode::SingleMaster => None,
-        _ => cluster.status.as_ref().and_then(|status| status.groups),
-    };
-    let default = mode.default_groups().max(there.unwrap_or(0));
-    let groups = spec.broker.groups.unwrap_or(default);
-    problems.range("spec.broker.groups", groups, MAX_GROUPS);
-    if mode == ClusterMode::SingleMaster && groups != 1 {
-        problems.add(
-            "spec.broker.groups",
-            "single-master has one broker group; use mode multi-master for more",
-        );
-    }
-    let replicas = spec
-        .broker
-        .replicas_per_group
-        .unwrap_or_else(|| mode.default_replicas_per_group());
-    problems.range(
-        "spec.broker.replicasPerGroup",
-        replicas,
-        MAX_REPLICAS_PER_GROUP,
-    );
-    let replicas_fit = match mode {
-        ClusterMode::SingleMaster | ClusterMode::MultiMaster => replicas == 1,
-        ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => replicas >= 2,
-        ClusterMode::DLedger => replicas >= 3 && replicas % 2 == 1,
-    };
-    if !replicas_fit {
-        let allowed = match mode {
-            ClusterMode::SingleMaster | ClusterMode::MultiMaster => "one broker in a group",
-            ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => {
-                "two or more brokers in a group"
-            }
-            ClusterMode::DLedger => "an odd number of brokers in a group, 3 or more",
-        };
-        problems.add(
-            "spec.broker.replicasPerGroup",
-            format!("mode {mode} has {allowed}, not {replicas}"),
-        );
-    }
+    let groups = check_groups(cluster, &mut problems);
+    let replicas = check_replicas(spec, &mut problems);
     check_rocketmq_name(
         "spec.broker.namePrefix",
         &spec.broker.name_prefix,
@@ -366,72 +330,14 @@ pub fn validate(
         }
     }
     check_replication_keys(mode, replicas, &broker_config, &mut problems);
-    // `build` always writes this key.
-    let shutdown_drain_ms = match broker_config.remove("shutdownDrainMs") {
-        None => DEFAULT_SHUTDOWN_DRAIN_MS,
-        Some(text) => text.trim().parse().ok().filter(|ms| *ms <= MAX_SHUTDOWN_DRAIN_MS).unwrap_or_else(|| {
-            problems.add(
-                "spec.broker.config.shutdownDrainMs",
-                format!("\"{text}\" is not a number of milliseconds from 0 to {MAX_SHUTDOWN_DRAIN_MS}"),
-            );
-            DEFAULT_SHUTDOWN_DRAIN_MS
-        }),
-    };
-    check_storage(
-        "spec.nameServer.storage",
-        &spec.name_server.storage,
-        &mut problems,
-    );
-    check_storage("spec.broker.storage", &spec.broker.storage, &mut problems);
-    for (path, pod) in [
-        ("spec.nameServer.pod", &spec.name_server.pod),
-        ("spec.broker.pod", &spec.broker.pod),
-    ] {
-        check_pod(path, pod, &mut problems);
-        check_env(path, pod, &mut problems);
-    }
-    if spec.broker.backup.is_some() {
-        check_container_name(BACKUP, "backup", &spec.broker.pod, &mut problems);
-    }
-    if let Some(restore) = &spec.broker.restore {
-        check_restore(restore, &spec.broker.pod, &mut problems);
-    }
-    if let Some(console) = &spec.console {
-        check_console(console, &mut problems);
-    }
+    let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
+    check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
-    let last_port = spec
-        .access
-        .as_ref()
-        .and_then(|access| access.first_port)
-        .map(|first| access::ports(first, groups - 1, MAX_REPLICAS_PER_GROUP - 1).grpc);
-    if let Some(last) = last_port.filter(|last| *last > i32::from(u16::MAX)) {
-        problems.add(
-            "spec.access.firstPort",
-            format!("is too high: the last broker of {groups} groups would have port {last}, and there is none above 65535"),
-        );
-    }
+    check_access(spec, groups, &mut problems);
     for key in spec.labels.keys().filter(|key| is_reserved(key)) {
         problems.add("spec.labels", format!("{key} belongs to the operator"));
     }
-    for pod in &spec.broker.fenced {
-        let prefix = format!("{name}-broker-");
-        let numbers = pod
-            .strip_prefix(&prefix)
-            .and_then(|rest| rest.split_once('-'));
-        let is_there = numbers.is_some_and(|(group, ordinal)| {
-            let below =
-                |text: &str, end: i32| text.parse().is_ok_and(|n: i32| (0..end).contains(&n));
-            below(group, groups) && below(ordinal, replicas)
-        });
-        if !is_there {
-            problems.add(
-                "spec.broker.fenced",
-                format!("there is no broker pod \"{pod}\"; they are named {prefix}0-0 and so on"),
-            );
-        }
-    }
-
+    check_fenced(&name, spec, groups, replicas, &mut problems);
     let security = SecuritySettings::from_spec(&name, spec.security.as_ref());
     check_security(&name, spec, &security, &mut problems);
 
@@ -514,6 +420,143 @@ pub fn validate(
         asked: SpecHash::from_spec(spec),
         operator_version: defaults.tag.clone(),
     })
+}
+
+/// Returns the number of broker groups.
+fn check_groups(cluster: &RocketCluster, problems: &mut FieldErrors) -> i32 {
+    let (spec, mode) = (&cluster.spec, cluster.spec.mode);
+    // A number that was left out is no wish to remove groups.
+    let there = match mode {
+        ClusterMode::SingleMaster => None,
+        _ => cluster.status.as_ref().and_then(|status| status.groups),
+    };
+    let default = mode.default_groups().max(there.unwrap_or(0));
+    let groups = spec.broker.groups.unwrap_or(default);
+    problems.range("spec.broker.groups", groups, MAX_GROUPS);
+    if mode == ClusterMode::SingleMaster && groups != 1 {
+        problems.add(
+            "spec.broker.groups",
+            "single-master has one broker group; use mode multi-master for more",
+        );
+    }
+    groups
+}
+
+/// Returns the number of brokers in a group.
+fn check_replicas(spec: &RocketClusterSpec, problems: &mut FieldErrors) -> i32 {
+    let mode = spec.mode;
+    let replicas = spec
+        .broker
+        .replicas_per_group
+        .unwrap_or_else(|| mode.default_replicas_per_group());
+    problems.range(
+        "spec.broker.replicasPerGroup",
+        replicas,
+        MAX_REPLICAS_PER_GROUP,
+    );
+    let replicas_fit = match mode {
+        ClusterMode::SingleMaster | ClusterMode::MultiMaster => replicas == 1,
+        ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => replicas >= 2,
+        ClusterMode::DLedger => replicas >= 3 && replicas % 2 == 1,
+    };
+    if !replicas_fit {
+        let allowed = match mode {
+            ClusterMode::SingleMaster | ClusterMode::MultiMaster => "one broker in a group",
+            ClusterMode::MasterSlaveAsync | ClusterMode::MasterSlaveSync => {
+                "two or more brokers in a group"
+            }
+            ClusterMode::DLedger => "an odd number of brokers in a group, 3 or more",
+        };
+        problems.add(
+            "spec.broker.replicasPerGroup",
+            format!("mode {mode} has {allowed}, not {replicas}"),
+        );
+    }
+    replicas
+}
+
+/// Removes `shutdownDrainMs` from the user's keys, because `build` always writes it.
+fn take_shutdown_drain_ms(
+    config: &mut BTreeMap<String, String>,
+    problems: &mut FieldErrors,
+) -> u32 {
+    let Some(text) = config.remove("shutdownDrainMs") else {
+        return DEFAULT_SHUTDOWN_DRAIN_MS;
+    };
+    if let Ok(ms @ ..=MAX_SHUTDOWN_DRAIN_MS) = text.trim().parse() {
+        return ms;
+    }
+    problems.add(
+        "spec.broker.config.shutdownDrainMs",
+        format!("\"{text}\" is not a number of milliseconds from 0 to {MAX_SHUTDOWN_DRAIN_MS}"),
+    );
+    DEFAULT_SHUTDOWN_DRAIN_MS
+}
+
+/// Checks the volumes, pods and containers of all components.
+fn check_workloads(spec: &RocketClusterSpec, problems: &mut FieldErrors) {
+    check_storage(
+        "spec.nameServer.storage",
+        &spec.name_server.storage,
+        problems,
+    );
+    check_storage("spec.broker.storage", &spec.broker.storage, problems);
+    for (path, pod) in [
+        ("spec.nameServer.pod", &spec.name_server.pod),
+        ("spec.broker.pod", &spec.broker.pod),
+    ] {
+        check_pod(path, pod, problems);
+        check_env(path, pod, problems);
+    }
+    if spec.broker.backup.is_some() {
+        check_container_name(BACKUP, "backup", &spec.broker.pod, problems);
+    }
+    if let Some(restore) = &spec.broker.restore {
+        check_restore(restore, &spec.broker.pod, problems);
+    }
+    if let Some(console) = &spec.console {
+        check_console(console, problems);
+    }
+}
+
+fn check_access(spec: &RocketClusterSpec, groups: i32, problems: &mut FieldErrors) {
+    let last_port = spec
+        .access
+        .as_ref()
+        .and_then(|access| access.first_port)
+        .map(|first| external_ports(first, groups - 1, MAX_REPLICAS_PER_GROUP - 1).grpc);
+    if let Some(last) = last_port.filter(|last| *last > i32::from(u16::MAX)) {
+        problems.add(
+            "spec.access.firstPort",
+            format!("is too high: the last broker of {groups} groups would have port {last}, and there is none above 65535"),
+        );
+    }
+}
+
+fn check_fenced(
+    name: &str,
+    spec: &RocketClusterSpec,
+    groups: i32,
+    replicas: i32,
+    problems: &mut FieldErrors,
+) {
+    for pod in &spec.broker.fenced {
+        let prefix = format!("{name}-broker-");
+        let numbers = pod
+            .strip_prefix(&prefix)
+            .and_then(|rest| rest.split_once('-'));
+        let is_there = numbers.is_some_and(|(group, ordinal)| {
+            let below =
+                |text: &str, end: i32| text.parse().is_ok_and(|n: i32| (0..end).contains(&n));
+            below(group, groups) && below(ordinal, replicas)
+        });
+        if !is_there {
+            problems.add(
+                "spec.broker.fenced",
+                format!("there is no broker pod \"{pod}\"; they are named {prefix}0-0 and so on"),
+            );
+        }
+    }
 }
 
 /// Keys about the other brokers of a group must fit the size of the group.

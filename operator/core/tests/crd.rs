@@ -4,15 +4,13 @@ use operator_core::api;
 
 #[test]
 fn the_committed_definitions_are_the_generated_ones() {
-    for (name, generated) in api::crd_files().unwrap() {
-        for directory in ["crds", "charts/rocketcluster-operator/files"] {
-            let path = format!("{}/../../{directory}/{name}", env!("CARGO_MANIFEST_DIR"));
-            let committed = std::fs::read_to_string(&path).unwrap_or_default();
-            assert!(
-                committed == generated,
-                "{directory}/{name} is old: cargo run -p operator-core --bin crdgen"
-            );
-        }
+    for (name, generated) in api::generated_files().unwrap() {
+        let path = format!("{}/../../{name}", env!("CARGO_MANIFEST_DIR"));
+        let committed = std::fs::read_to_string(&path).unwrap_or_default();
+        assert!(
+            committed == generated,
+            "{name} is old: cargo run -p operator-core --bin crdgen"
+        );
     }
 }
 

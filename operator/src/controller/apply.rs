@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::reference;
 use super::snapshot::{ClusterSnapshot, OwnedObjects};
-use crate::context::{FIELD_MANAGER, ObjectKey, ReconcileContext};
+use crate::controller::context::{FIELD_MANAGER, ObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
 /// Applies all objects but the console's, and returns the names of the StatefulSets that changed.

@@ -14,7 +14,7 @@ use operator_core::validate::ValidatedCluster;
 use serde_json::json;
 
 use super::GuardedCluster;
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 
 /// The field manager for defaults. Its name differs from that for the status, so that the two can
 /// be distinguished.

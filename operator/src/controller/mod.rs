@@ -1,19 +1,19 @@
-//! The controller of RocketClusters. One reconcile: dereference → validate → plan (which builds the
-//! objects) → apply → tell → restart → sweep → status.
+//! The controller of RocketClusters. One reconcile: validate → observe → plan (which builds the
+//! objects) → apply → execute → restart → prune → status.
 //!
 //! Each change is based only on what was just read from the cluster, and on nothing that an earlier
 //! reconcile remembered. So the process may stop after any step, and the next reconcile continues.
 //! Objects are applied before a pod restarts, and old objects are deleted last, so that their
 //! replacements exist before.
 
-mod admin_ops;
 mod apply;
 pub mod backups;
+pub mod context;
 mod defaults;
 mod pod_events;
-pub(crate) mod secrets;
-pub(crate) mod snapshot;
-pub(crate) mod snapshot_cache;
+mod secrets;
+mod snapshot;
+mod snapshot_cache;
 mod status;
 pub mod topics;
 mod upgrade_queue;
@@ -37,14 +37,15 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
 use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
-use operator_core::plan::{ObservedCluster, ReconcilePlan, RejectedChange, plan};
+use operator_core::plan::{Disruption, ObservedCluster, ReconcilePlan, RejectedChange, plan};
 use operator_core::status::reports_rolling;
 use operator_core::validate::{ValidatedCluster, validate};
+use operator_executor::ExecutionReport;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use self::snapshot::{ClusterSnapshot, PackedSnapshot};
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 use crate::error::Error;
 
 /// Events within this time cause only one reconcile.
@@ -302,22 +303,21 @@ async fn reconcile_cluster(
                 plan.waiting = plan.waiting.or_else(|| {
                     first.map(|set| operator_core::plan::revision_pending_message(set))
                 });
-                if let Some(why) = done.members_unchanged {
+                if let Some(why) = done.requests.members_unchanged {
                     plan.waiting = Some(why);
-                    plan.member_step = None;
+                    plan.disruption = None;
                 }
-                if let Some(why) = done.not_scaled {
+                if let Some(why) = done.requests.not_scaled {
                     plan.waiting = Some(why);
                 }
                 if let Some(why) = done.not_restarted {
                     plan.waiting = Some(why);
-                    (plan.restart, plan.rebuild) = (None, None);
-                    plan.parallel_restarts.clear();
+                    plan.disruption = None;
                 }
-                plan.refusals.extend(done.refusals);
+                plan.refusals.extend(done.requests.refusals);
                 plan.refusals.extend(done.volumes.refusals);
                 plan.waiting = plan.waiting.or(done.volumes.waiting);
-                plan.waiting = plan.waiting.or(done.not_announced);
+                plan.waiting = plan.waiting.or(done.requests.not_announced);
             }
             Err(error) => {
                 return report_failure(context, cluster, Some((&plan, &seen.observed)), error)
@@ -345,7 +345,7 @@ async fn observe(
     let known = context.snapshots.get(namespace, name).filter(|_| is_same);
     if let Some(mut seen) = known.and_then(|known| known.unpack(validated)) {
         seen.observed.rolls = rolls;
-        snapshot::query_servers(&*seen.servers, validated, &mut seen.observed).await;
+        operator_executor::observe(&*seen.servers, validated, &mut seen.observed).await;
         let plan = plan(validated, &seen.observed);
         let age = context.snapshots.age(namespace, name);
         // Whatever is waited for may have happened although no watch reported it.
@@ -368,7 +368,7 @@ async fn observe(
         let known = PackedSnapshot::new(packed, &seen.servers);
         context.snapshots.insert(namespace, name, changes, &known);
     }
-    snapshot::query_servers(&*seen.servers, validated, &mut seen.observed).await;
+    operator_executor::observe(&*seen.servers, validated, &mut seen.observed).await;
     Ok((seen, None))
 }
 
@@ -376,9 +376,7 @@ async fn observe(
 /// pod changes.
 fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
-        && plan.restart.is_none()
-        && plan.rebuild.is_none()
-        && plan.member_step.is_none()
+        && plan.disruption.is_none()
         && plan.scaling.is_converged()
         && plan.configure.is_empty()
         && plan.grow.is_empty()
@@ -390,18 +388,12 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
 struct ExecutionOutcome {
     /// StatefulSets that have changed.
     changed: BTreeSet<String>,
-    /// Why a leader did not change the members of its group. The next reconcile asks again.
-    members_unchanged: Option<String>,
-    /// Why a step towards another number of groups was not done.
-    not_scaled: Option<String>,
+    /// The result of the requests to brokers and name servers.
+    requests: ExecutionReport,
     /// Why Kubernetes refused to evict the pod that was to be restarted.
     not_restarted: Option<String>,
-    /// Which addresses for clients outside are not there yet.
-    not_announced: Option<String>,
     /// Volumes that are growing, or cannot.
     volumes: volumes::ExpansionProgress,
-    /// Settings that brokers refused.
-    refusals: Vec<RejectedChange>,
 }
 
 async fn execute(
@@ -411,28 +403,29 @@ async fn execute(
     seen: &ClusterSnapshot,
 ) -> Result<ExecutionOutcome, Error> {
     let changed = apply::apply(context, cluster, &plan.objects, seen).await?;
-    let mut done = ExecutionOutcome::default();
-    if let Some(step) = &plan.member_step {
-        let asked = admin_ops::change_members(context, cluster, step, seen).await;
-        done.members_unchanged = asked.err();
+    let mut done = ExecutionOutcome {
+        requests: operator_executor::execute(&*seen.servers, plan, &seen.observed).await,
+        ..ExecutionOutcome::default()
+    };
+    for event in &done.requests.events {
+        let (about, kind) = (reference(cluster), EventType::Normal);
+        context
+            .record_event(&about, kind, event.reason, event.action, &event.note)
+            .await;
     }
-    let scaled = admin_ops::scale(cluster, &plan.scaling, seen).await;
-    done.not_scaled = scaled.err();
-    done.not_announced = admin_ops::publish_external_addresses(&plan.cluster, seen).await;
-    done.refusals = admin_ops::configure(context, cluster, &plan.configure, seen).await;
     // The plan was made before the objects were applied. If the StatefulSet has just changed, the
     // next reconcile decides again.
     let restarts = plan
-        .restart
+        .restarts()
         .iter()
-        .chain(&plan.parallel_restarts)
         .filter(|restart| !changed.contains(&restart.stateful_set));
     let restarted = restarts.map(|restart| apply::restart(context, cluster, restart));
     for refused in future::join_all(restarted).await {
         done.not_restarted = done.not_restarted.or(refused?);
     }
-    let rebuild = plan.rebuild.as_ref();
-    if let Some(broker) = rebuild.filter(|broker| !changed.contains(&broker.stateful_set)) {
+    if let Some(Disruption::Rebuild(broker)) = &plan.disruption
+        && !changed.contains(&broker.stateful_set)
+    {
         done.not_restarted = volumes::rebuild(context, cluster, broker).await?;
     }
     apply::prune(context, cluster, &plan.objects, seen).await?;
@@ -442,7 +435,7 @@ async fn execute(
     // Last, so that nothing else waits for the user if somebody refuses the console, as webhooks
     // for Ingresses do.
     match apply::console(context, cluster, &plan.objects, seen).await {
-        Err(error) if error.is_permanent() => done.refusals.push(RejectedChange {
+        Err(error) if error.is_permanent() => done.requests.refusals.push(RejectedChange {
             reason: "ConsoleRefused",
             message: error.to_string(),
         }),

@@ -15,7 +15,7 @@ use operator_core::build::CLAIM;
 use operator_core::plan::{ObservedCluster, desired_pods};
 use operator_core::validate::ValidatedCluster;
 
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 
 /// Events are read only for pods that are missing for this long. Most pods exist by then.
 const QUERY_AFTER_SECONDS: i64 = 5;

@@ -12,19 +12,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::api::RocketCluster;
-use operator_core::build::{LABEL_CLUSTER, labels, names};
-use operator_core::plan::ObservedCluster;
-use operator_core::security::{self, PasswordRotation, SecretData};
-use operator_core::validate::ValidatedCluster;
+use operator_core::build::{LABEL_CLUSTER, labels};
+use operator_core::names;
+use operator_core::plan::{ObservedCluster, effective_security};
+use operator_core::security::{self, SecretData};
+use operator_core::validate::{PasswordRotation, ValidatedCluster};
+use operator_executor::ClusterAdmin;
 use remoting::signature::{self, Credentials};
 use remoting::tls::{self, PemBundle};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
 use serde_json::json;
 
 use super::status::now;
-use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict};
-use crate::inspect::{self, ClusterAdmin};
 
 /// As whom the operator asks the servers of a cluster. It has no `Debug`, so that it gets into no
 /// log.
@@ -106,7 +107,7 @@ pub(super) async fn cluster_admin(
         Some((_, client)) => client,
         None => {
             let client = connect(&identity).map_err(|error| {
-                let tls = security::effective_settings(validated, observed).tls;
+                let tls = effective_security(validated, observed).tls;
                 unusable(&tls.map(|tls| tls.secret).unwrap_or_default(), &error)
             })?;
             let kept = Some((identity, client.clone()));
@@ -132,7 +133,7 @@ fn connect(identity: &ClientIdentity) -> Result<RemotingClient, tls::TlsSetupErr
             .map(TlsContext::from_pem)
             .transpose()?,
         credentials,
-        ..inspect::client_config()
+        ..operator_executor::client_config()
     }))
 }
 
@@ -153,7 +154,7 @@ struct SecretReconciler<'a> {
 impl SecretReconciler<'_> {
     /// `None`: the cluster has neither users nor TLS, or it is paused and has no Secrets yet.
     async fn identity(&self, observed: &ObservedCluster) -> Result<Option<ClientIdentity>, Error> {
-        let now = security::effective_settings(self.validated, observed);
+        let now = effective_security(self.validated, observed);
         if now.is_disabled() {
             return Ok(None);
         }

@@ -17,28 +17,23 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::access::{self, ExternalAddresses};
-use operator_core::api::ClusterMode;
+use operator_core::access::{self};
 use operator_core::build::{
-    ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, BACKUP_PORT, BROKER_PORT,
-    ClusterComponent, LABEL_CLUSTER, LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY,
-    NAME_SERVER_PORT, configured_role, enforces_auth, names, password_rotation_of, tls_of,
+    ANNOTATION_IGNORE, ANNOTATION_REBUILD, ANNOTATION_RESTART, ClusterComponent, LABEL_CLUSTER,
+    LABEL_COMPONENT, LABEL_MANAGED_BY, MANAGED_BY, enforces_auth, password_rotation_of, tls_of,
 };
-use operator_core::plan::scaling::required_reports;
+use operator_core::names;
 use operator_core::plan::{
-    ObservedCluster, ObservedConsole, ObservedPod, RestartRequest, desired_pods, recorded_keys,
+    ExternalAddresses, ObservedCluster, ObservedConsole, ObservedPod, RestartRequest, recorded_keys,
 };
-use operator_core::status::host_port;
 use operator_core::validate::ValidatedCluster;
+use operator_executor::{ClusterAdmin, with_existing_brokers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::strip_managed_fields;
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
-use crate::inspect::{
-    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, ReplicationQuery,
-};
 
 /// What was read, as decisions need it.
 pub(crate) struct ClusterSnapshot {
@@ -320,6 +315,7 @@ fn observed_pod(pod: &Pod) -> ObservedPod {
         name: pod.name_any(),
         uid: pod.uid().unwrap_or_default(),
         ip: ip_of(pod),
+        port: None,
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         node_ip: pod
             .status
@@ -469,91 +465,6 @@ fn termination_message(container: &ContainerStatus) -> Option<String> {
         .rev()
         .find(|line| !line.trim().is_empty())?;
     Some(line.trim().chars().take(MAX_TERMINATION_MESSAGE).collect())
-}
-
-/// Asks all running processes for their reports.
-pub(super) async fn query_servers(
-    servers: &dyn ClusterAdmin,
-    cluster: &ValidatedCluster,
-    observed: &mut ObservedCluster,
-) {
-    let asks = required_reports(cluster, observed);
-    let mut request = InspectRequest {
-        inventory: asks.inventory,
-        unread: asks
-            .unread
-            .map(|group| names::broker_name(&cluster.broker.name_prefix, group)),
-        ..InspectRequest::default()
-    };
-    let all = with_existing_brokers(cluster, observed);
-    let copies = match cluster.mode {
-        ClusterMode::DLedger => ReplicationQuery::Members,
-        // A single master may still have slaves that are being removed.
-        _ => ReplicationQuery::Slaves,
-    };
-    for wanted in desired_pods(&all) {
-        let pod = observed.pod(&wanted.pod).filter(|pod| !pod.terminating);
-        let Some(ip) = pod.and_then(|pod| pod.ip.as_deref()) else {
-            continue;
-        };
-        match wanted.component {
-            ClusterComponent::Console => {}
-            ClusterComponent::NameServer => {
-                request.name_servers.push(NameServerTarget {
-                    address: host_port(ip, NAME_SERVER_PORT),
-                    pod: wanted.pod,
-                });
-            }
-            ClusterComponent::Broker => request.brokers.push(BrokerTarget {
-                address: host_port(ip, BROKER_PORT),
-                broker_name: names::broker_name(&cluster.broker.name_prefix, wanted.group),
-                broker_id: configured_role(cluster.mode, wanted.ordinal)
-                    .map(|_| i64::from(wanted.ordinal)),
-                copies,
-                advertised_host: names::service_host(&wanted.pod, &cluster.namespace),
-                registered_address: observed
-                    .broker_ips
-                    .get(&wanted.pod)
-                    .map(|ip| host_port(ip, BROKER_PORT)),
-                agent: cluster
-                    .broker
-                    .backup
-                    .as_ref()
-                    .map(|_| host_port(ip, BACKUP_PORT)),
-                pod: wanted.pod,
-            }),
-        }
-    }
-    let mut reports = servers.inspect(request).await;
-    for pod in &mut observed.pods {
-        pod.server = reports.remove(&pod.name);
-    }
-}
-
-/// The cluster with all existing groups and brokers, also those that the spec no longer contains.
-/// The plan may still need them.
-fn with_existing_brokers(
-    cluster: &ValidatedCluster,
-    observed: &ObservedCluster,
-) -> ValidatedCluster {
-    let mut all = cluster.clone();
-    let groups = observed.groups().map(|group| group + 1);
-    all.broker.groups = groups
-        .fold(all.broker.groups, i32::max)
-        .min(operator_core::api::MAX_GROUPS);
-    for group in 0..all.broker.groups {
-        let there = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
-            .filter(|ordinal| {
-                let pod = names::broker_pod(&cluster.name, group, *ordinal);
-                observed.pod(&pod).is_some()
-            })
-            .max();
-        let size = there.map_or(0, |ordinal| ordinal + 1);
-        if size > all.broker.replicas_per_group {
-            all.broker.staged.insert(group, size);
-        }
-    }
-    all
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{GuardedCluster, reference, warn};
-use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// The current time in whole seconds, as the API server stores it.

@@ -14,7 +14,7 @@ use operator_core::upgrade_queue::{
 
 use super::GuardedCluster;
 use super::status::{now, write};
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
 /// Returns `None` if the cluster takes the update now, else the update with the reason why it

@@ -24,7 +24,7 @@ use serde_json::json;
 
 use super::apply::{self, RemovalMode, RemovalOutcome};
 use super::reference;
-use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_not_found};
 
 /// Kubernetes needs a moment to release the pods of a deleted StatefulSet.

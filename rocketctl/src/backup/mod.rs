@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use operator_core::build::names;
+use operator_core::names;
 use serde::Serialize;
 
 use crate::output::{OutputFormat, time};

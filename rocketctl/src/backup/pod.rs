@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, anyhow};
 use backup::{BackupRepository, most_complete};
 use clap::Args;
 use jiff::Timestamp;
-use operator_core::build::{GROUPS_KEY, names};
+use operator_core::build::GROUPS_KEY;
+use operator_core::names;
 
 use super::{at, point, size};
 use crate::output::time;

@@ -16,7 +16,6 @@ use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::roles::broker_roles;
-use super::scale_in;
 use super::supervisor::{self, Supervisor, prepare};
 use crate::admin::cluster;
 use crate::client::block_on;
@@ -66,16 +65,6 @@ pub(crate) struct UpArgs {
 
 /// Limit for the cluster to be ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-
-impl UpArgs {
-    fn explicit_timeout(&self) -> Option<Duration> {
-        self.timeout.map(Duration::from_secs)
-    }
-
-    fn ready_timeout(&self) -> Duration {
-        self.explicit_timeout().unwrap_or(READY_TIMEOUT)
-    }
-}
 
 #[derive(Args, Debug)]
 pub(crate) struct DownArgs {
@@ -150,7 +139,6 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
             "spec.broker.groups: {had} broker groups are there, and {groups} are asked for. A group goes when consumers have read its messages, so the cluster must run: start it with `groups: {had}`, and then apply this file again"
         );
     }
-    directory.set_removal_pending(false)?;
     // The port is free, or nothing starts.
     let settings = console::ConsoleSettings {
         allow_changes: args.allow_changes
@@ -176,7 +164,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
         directory.replace("cluster.yaml", text.as_bytes())?;
         return detach(root, &directory, args, console, &directory.manifest());
     }
-    let step = prepare(root, &directory, &manifest, args.single_address)?;
+    prepare(root, &directory, &manifest, args.single_address)?;
     directory.replace("cluster.yaml", text.as_bytes())?;
     let supervisor = Supervisor::new(directory.clone(), lock)?;
     let started = Instant::now();
@@ -185,7 +173,7 @@ pub(crate) fn up(root: &DataRoot, args: &UpArgs) -> Result<()> {
         .enable_all()
         .build()
         .context("cannot start threads")?;
-    runtime.block_on(supervisor.run(manifest, step, |state| {
+    runtime.block_on(supervisor.run(manifest, |state| {
         progress.show(state);
         if state.phase == ClusterPhase::Running
             && let Some(console) = console.take()
@@ -210,7 +198,7 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 }
 
 /// The cluster is running already: gives the supervisor the changed file, or says that nothing has
-/// changed. Broker groups that the file no longer has are emptied first.
+/// changed.
 fn update(
     directory: &ClusterDir,
     args: &UpArgs,
@@ -234,20 +222,10 @@ fn update(
             args.file.display()
         )
     })?;
-    if let Some(old) = old {
-        let is_smaller = new.cluster.broker.groups < old.cluster.broker.groups;
-        if is_smaller || directory.is_removal_pending() {
-            directory.set_removal_pending(true)?;
-            let show = |why: &str| say!("{why}");
-            let limit = args.explicit_timeout();
-            block_on(scale_in::drain(&new.cluster, old, &state, limit, show))?;
-            directory.set_removal_pending(false)?;
-        }
-    }
     let is_same = |old: &ClusterManifest| {
         old.value == new.value && old.topics == new.topics && old.secrets == new.secrets
     };
-    if old.is_some_and(is_same) {
+    if old.is_some_and(is_same) && state.phase == ClusterPhase::Running {
         say!(
             "{title} is running already and {} has no changes (`rocketctl status`)",
             args.file.display()
@@ -262,7 +240,7 @@ fn update(
             state.supervisor
         )
     })?;
-    wait_until_ready(directory, None, Some(&state), args.ready_timeout())
+    wait_until_ready(directory, None, Some(&state), args.timeout)
 }
 
 fn detach(
@@ -303,7 +281,7 @@ fn detach(
         .process_group(0)
         .spawn()
         .context("cannot start the supervisor")?;
-    wait_until_ready(directory, Some(child), None, args.ready_timeout())?;
+    wait_until_ready(directory, Some(child), None, args.timeout)?;
     if let Some(address) = console {
         say!("console: http://{address}/");
     }
@@ -315,8 +293,10 @@ fn wait_until_ready(
     directory: &ClusterDir,
     mut supervisor: Option<Child>,
     before: Option<&LocalClusterState>,
-    limit: Duration,
+    timeout: Option<u64>,
 ) -> Result<()> {
+    let limit = timeout.map_or(READY_TIMEOUT, Duration::from_secs);
+    let mut waiting = None;
     let mut started = Instant::now();
     let (mut progress, revision) = match before {
         Some(state) => (ProgressPrinter::after(state), state.revision + 1),
@@ -338,6 +318,14 @@ fn wait_until_ready(
             if state.phase == ClusterPhase::Running {
                 return Ok(());
             }
+            match &state.scale_in {
+                Some(_) if timeout.is_none() => started = Instant::now(),
+                Some(why) if started.elapsed() > limit => {
+                    bail!("{why}. The removal goes on; apply the old file to keep the group")
+                }
+                _ => {}
+            }
+            waiting = state.waiting;
         }
         if let Some(status) = supervisor
             .as_mut()
@@ -353,9 +341,10 @@ fn wait_until_ready(
         }
         if started.elapsed() > limit {
             bail!(
-                "{} is not ready after {}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
+                "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 directory.title(),
-                format_duration(limit)
+                format_duration(limit),
+                waiting.map(|why| format!(" ({why})")).unwrap_or_default()
             );
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -546,6 +535,9 @@ fn show_status(cluster: &LocalClusterStatus, state: &LocalClusterState) {
         ]);
     }
     table.print();
+    for why in state.scale_in.iter().chain(&state.waiting) {
+        say!("{why}");
+    }
 }
 
 /// Prints what has happened to the pods since the last call, one line each.
@@ -556,6 +548,7 @@ struct ProgressPrinter {
     detached: bool,
     seen: BTreeMap<String, PodProgress>,
     summed_up: u64,
+    scale_in: Option<String>,
 }
 
 #[derive(Default)]
@@ -585,6 +578,7 @@ impl ProgressPrinter {
             detached: false,
             seen: BTreeMap::new(),
             summed_up: 0,
+            scale_in: None,
         }
     }
 
@@ -641,6 +635,12 @@ impl ProgressPrinter {
             (seen.phase, seen.revision, seen.restarts) =
                 (Some(pod.phase), pod.revision, pod.restarts);
         }
+        if let Some(why) = &state.scale_in
+            && self.scale_in != state.scale_in
+        {
+            tell!("{why}");
+        }
+        self.scale_in.clone_from(&state.scale_in);
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }

@@ -8,15 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use config::properties::{Properties, environment_name};
+use config::properties::{DYNAMIC_MARK, Properties, config_hash, environment_name};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, EnvVar, PodSpec, Service, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use operator_core::build::{
     ClusterObjects, LABEL_COMPONENT, TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of,
 };
-use operator_core::plan::ObservedPod;
-use operator_core::security::{PasswordRotation, TlsSettings};
+use operator_core::validate::{PasswordRotation, TlsSettings};
 
 use crate::state::ConfiguredRole;
 use crate::state::network::{FIRST_BROKER, FIRST_NAME_SERVER, LoopbackNetwork, PodAddresses};
@@ -28,6 +27,7 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 const LOCAL_DRAIN_MS: &str = "200";
 /// The key with the address from which a slave copies.
 const MASTER: &str = "haMasterAddress";
+const NAME_SERVERS_VARIABLE: &str = "ROCKETMQ_NAMESRV_ADDR";
 /// Keys of a dledger group.
 const ENABLE_ELECTION: &str = "enableDLegerCommitLog";
 const PEERS: &str = "dLegerPeers";
@@ -55,8 +55,8 @@ pub(crate) struct LocalPod {
     pub(crate) program: ServerKind,
     /// `None` for a name server.
     pub(crate) duty: Option<ConfiguredRole>,
-    /// The brokers with the same messages; empty for a name server.
-    pub(crate) group: String,
+    /// Hash of its file in the ConfigMap. The process reports that of the file with local paths.
+    pub(crate) config_hash: Option<String>,
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) files: BTreeMap<PathBuf, String>,
@@ -80,33 +80,26 @@ pub(crate) struct LocalPod {
 }
 
 impl LocalPod {
-    /// What the operator's decisions about users and certificates have to know of a running pod.
-    pub(crate) fn observed(&self) -> ObservedPod {
-        ObservedPod {
-            name: self.name.clone(),
-            tls: self.tls.clone(),
-            enforces_users: self.enforces_users,
-            signs: self.signs,
-            ..ObservedPod::default()
-        }
+    /// Its list of name servers, if it cannot look them up by name.
+    pub(crate) fn fixed_name_servers(&self) -> Option<&String> {
+        self.env.get(NAME_SERVERS_VARIABLE)
     }
 
-    /// Whether the running process can stay as it is. A change of a dledger group's members needs
-    /// no restart, because the leader is asked for it.
+    /// Whether the running process can stay as it is. Dynamic keys and the members of a dledger
+    /// group are changed by requests.
     pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
-        self.without_members() == other.without_members()
+        self.static_part() == other.static_part()
     }
 
-    fn without_members(&self) -> Self {
+    fn static_part(&self) -> Self {
         let mut pod = self.clone();
         pod.members.clear();
         pod.env.remove(&environment_name(PEERS));
-        let names_members = |line: &&str| {
-            line.strip_prefix(PEERS)
-                .is_some_and(|rest| rest.starts_with('='))
-        };
         for text in pod.files.values_mut() {
-            *text = text.lines().filter(|line| !names_members(line)).collect();
+            *text = text
+                .lines()
+                .take_while(|line| *line != DYNAMIC_MARK)
+                .collect();
         }
         pod
     }
@@ -257,19 +250,15 @@ fn port_named(
     Ok((addresses.port(place, index, standard), standard))
 }
 
-/// The role and the group according to a broker's file.
-fn role_and_group(config: &Properties) -> (ConfiguredRole, String) {
-    let duty = if config.get(ENABLE_ELECTION) == Some("true") {
+/// The role according to a broker's file.
+fn configured_role(config: &Properties) -> ConfiguredRole {
+    if config.get(ENABLE_ELECTION) == Some("true") {
         ConfiguredRole::Elected
     } else if config.get("brokerRole") == Some("SLAVE") {
         ConfiguredRole::Slave
     } else {
         ConfiguredRole::Master
-    };
-    (
-        duty,
-        config.get("brokerName").unwrap_or_default().to_owned(),
-    )
+    }
 }
 
 /// The local address for a `host:port` with the name of a pod.
@@ -409,14 +398,20 @@ fn make_pod(
                 env.insert(environment_name("grpcServerPort"), port.to_string());
             }
             let list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
-            env.insert("ROCKETMQ_NAMESRV_ADDR".to_owned(), list.join(";"));
+            env.insert(NAME_SERVERS_VARIABLE.to_owned(), list.join(";"));
             if let Some(master) = told(MASTER) {
                 let here = local_address(master, placed, addresses)
                     .with_context(|| format!("{MASTER}: {master}"))?;
                 env.insert(environment_name(MASTER), here.to_string());
             }
             if let Some(text) = told(PEERS) {
-                members = local_members(text, placed, addresses).with_context(peers)?;
+                // While a group grows, its file also lists members that have no pod yet.
+                let size = placed
+                    .iter()
+                    .filter(|p| std::ptr::eq(p.set, pod.set))
+                    .count();
+                let existing = Vec::from_iter(text.split(';').take(size)).join(";");
+                members = local_members(&existing, placed, addresses).with_context(peers)?;
                 let list: Vec<String> = members
                     .iter()
                     .map(|(id, address)| format!("{id}-{address}"))
@@ -425,12 +420,14 @@ fn make_pod(
             }
         }
     }
-    let (duty, group) = config.as_ref().map(role_and_group).unzip();
+    let duty = config.as_ref().map(configured_role);
     Ok(LocalPod {
         name: pod.name.clone(),
         program: pod.program,
         duty,
-        group: group.unwrap_or_default(),
+        config_hash: objects
+            .config_of(&pod.name)
+            .map(|text| config_hash(text.as_bytes())),
         args,
         env,
         files,
@@ -775,7 +772,6 @@ mod tests {
         let slave = plan.pods.iter().find(|p| p.name == "demo-broker-1-1");
         let slave = slave.unwrap();
         assert_eq!(slave.duty, Some(ConfiguredRole::Slave));
-        assert_eq!(slave.group, "broker-1");
         let master = plan.pods.iter().find(|p| p.name == "demo-broker-1-0");
         let replication = &master.unwrap().env["ROCKETMQ_HA_LISTEN_PORT"];
         assert_eq!(
@@ -813,14 +809,14 @@ mod tests {
 
     #[test]
     fn a_file_gives_a_broker_its_duty() {
-        let duty = |text: &str| role_and_group(&Properties::parse(text.as_bytes()).unwrap());
+        let duty = |text: &str| configured_role(&Properties::parse(text.as_bytes()).unwrap());
         assert_eq!(
             duty("brokerName=a\nbrokerRole=SLAVE\n"),
-            (ConfiguredRole::Slave, "a".to_owned())
+            ConfiguredRole::Slave
         );
-        assert_eq!(duty("brokerRole=SYNC_MASTER\n").0, ConfiguredRole::Master);
+        assert_eq!(duty("brokerRole=SYNC_MASTER\n"), ConfiguredRole::Master);
         assert_eq!(
-            duty("brokerRole=SLAVE\nenableDLegerCommitLog=true\n").0,
+            duty("brokerRole=SLAVE\nenableDLegerCommitLog=true\n"),
             ConfiguredRole::Elected
         );
     }
@@ -847,7 +843,7 @@ mod tests {
     fn a_change_of_configuration_restarts_the_pod_and_a_change_of_members_nobody() {
         let before = planned("{mode: single-master}", OWN);
         let after = planned(
-            "{mode: single-master, broker: {config: {fileReservedTime: 3}}}",
+            "{mode: single-master, broker: {config: {flushDiskType: SYNC_FLUSH}}}",
             OWN,
         );
         assert_eq!(before.pods[0], after.pods[0]);

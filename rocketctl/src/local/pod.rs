@@ -10,15 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use operator_executor::http::{self, HttpError};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::LocalPod;
-use super::supervisor::StatusStore;
+use super::status_store::StatusStore;
 use crate::state::{PodPhase, SUPERVISED};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -52,7 +51,7 @@ pub(crate) enum DesiredPodState {
 pub(crate) async fn supervise(
     name: String,
     mut desired: watch::Receiver<DesiredPodState>,
-    board: Arc<StatusStore>,
+    status_store: Arc<StatusStore>,
 ) {
     let mut pause = INITIAL_BACKOFF;
     loop {
@@ -63,7 +62,7 @@ pub(crate) async fn supervise(
         let started = Instant::now();
         let reason = match start(&pod) {
             Ok(mut child) => {
-                board.update(&name, |p| {
+                status_store.update(&name, |p| {
                     p.phase = PodPhase::Starting;
                     p.live = false;
                     p.message.clear();
@@ -73,10 +72,10 @@ pub(crate) async fn supervise(
                     p.revision = revision;
                     p.address = pod.address.to_string();
                 });
-                match monitor(&mut child, &pod, &mut desired, &board).await {
+                match monitor(&mut child, &pod, &mut desired, &status_store).await {
                     Some(status) => describe(status, &pod.log),
                     None => {
-                        board.update(&name, |p| p.phase = PodPhase::Stopping);
+                        status_store.update(&name, |p| p.phase = PodPhase::Stopping);
                         stop(&mut child, pod.grace, &mut desired).await;
                         pause = INITIAL_BACKOFF;
                         continue;
@@ -88,11 +87,12 @@ pub(crate) async fn supervise(
         if started.elapsed() > BACKOFF_RESET_AFTER {
             pause = INITIAL_BACKOFF;
         }
-        board.update(&name, |p| {
+        status_store.update(&name, |p| {
             p.phase = PodPhase::BackOff;
             p.live = false;
             p.pid = None;
             p.restarts += 1;
+            p.revision = revision;
             p.message = format!(
                 "{reason}; starts again in {}",
                 crate::output::format_duration(pause)
@@ -103,7 +103,7 @@ pub(crate) async fn supervise(
             changed = desired.changed() => if changed.is_err() { break },
         }
     }
-    board.update(&name, |p| {
+    status_store.update(&name, |p| {
         p.phase = PodPhase::Stopped;
         p.live = false;
         p.pid = None;
@@ -167,7 +167,7 @@ async fn monitor(
     child: &mut Child,
     pod: &LocalPod,
     desired: &mut watch::Receiver<DesiredPodState>,
-    board: &StatusStore,
+    status_store: &StatusStore,
 ) -> Option<ExitStatus> {
     let started = Instant::now();
     let probing = async {
@@ -176,7 +176,7 @@ async fn monitor(
             if !live {
                 live = probe(pod.http, "/livez").await.is_ok();
                 if live {
-                    board.update(&pod.name, |p| p.live = true);
+                    status_store.update(&pod.name, |p| p.live = true);
                 }
             }
             if live {
@@ -186,7 +186,7 @@ async fn monitor(
                         if !ready {
                             ready = true;
                             let took = started.elapsed();
-                            board.update(&pod.name, |p| {
+                            status_store.update(&pod.name, |p| {
                                 p.phase = PodPhase::Ready;
                                 p.message.clear();
                                 p.ready_after_ms.get_or_insert(
@@ -199,7 +199,7 @@ async fn monitor(
                         failures += 1;
                         if !ready || failures >= FAILURE_THRESHOLD {
                             ready = false;
-                            board.update(&pod.name, |p| {
+                            status_store.update(&pod.name, |p| {
                                 p.phase = PodPhase::Starting;
                                 p.message = reason;
                             });
@@ -258,32 +258,12 @@ async fn stop(child: &mut Child, grace: Duration, desired: &mut watch::Receiver<
 }
 
 /// Sends one GET request. The error is the text of the response.
-pub(crate) async fn probe(address: SocketAddr, path: &str) -> Result<(), String> {
-    let ask = async {
-        let mut stream = TcpStream::connect(address).await?;
-        stream
-            .write_all(
-                format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
-                    .as_bytes(),
-            )
-            .await?;
-        let mut response = Vec::new();
-        stream.take(LOG_TAIL).read_to_end(&mut response).await?;
-        std::io::Result::Ok(String::from_utf8_lossy(&response).into_owned())
-    };
-    let response = match timeout(PROBE_TIMEOUT, ask).await {
-        Ok(Ok(response)) => response,
-        Ok(Err(e)) => return Err(e.to_string()),
-        Err(_) => return Err(format!("{path} does not answer")),
-    };
-    if response.starts_with("HTTP/1.1 200") {
-        return Ok(());
+async fn probe(address: SocketAddr, path: &str) -> Result<(), String> {
+    match http::get(&format!("http://{address}{path}"), PROBE_TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(HttpError::Status { body, .. }) => Err(body),
+        Err(error) => Err(format!("{path} {error}")),
     }
-    Err(response
-        .split_once("\r\n\r\n")
-        .map_or("", |(_, body)| body)
-        .trim()
-        .to_owned())
 }
 
 /// How the process ended, with its last output.

@@ -1,22 +1,17 @@
 //! The current roles of brokers: master or slave according to the name servers, leader or follower
 //! according to the members themselves, and how far each is behind.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, combine};
 use futures::future::join_all;
-use protocol::constants::MASTER_ID;
 use remoting::{ClientConfig, RemotingClient};
-
-use super::plan::{LocalPod, ServerKind};
 
 /// Limit for one answer. A broker that takes longer is shown without its report.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For these name servers, or for the brokers of the group to which one address belongs.
-pub(super) fn admin(name_servers: &str) -> AdminClient {
+fn admin(name_servers: &str) -> AdminClient {
     let config = ClientConfig {
         connect_timeout: TIMEOUT,
         ..crate::client::client(name_servers)
@@ -50,22 +45,4 @@ pub(crate) async fn broker_roles(
     let mut found = combine(&table, &ends.into_iter().flatten().collect());
     apply_dledger_status(&mut found, &said.into_iter().flatten().collect());
     found
-}
-
-/// The pods that are currently masters.
-pub(crate) async fn masters(name_servers: &[SocketAddr], pods: &[LocalPod]) -> BTreeSet<String> {
-    let list: Vec<String> = name_servers.iter().map(ToString::to_string).collect();
-    let Ok(table) = admin(&list.join(";")).cluster_info().await else {
-        return BTreeSet::new();
-    };
-    let masters: BTreeSet<&String> = table
-        .broker_addr_table
-        .values()
-        .filter_map(|data| data.broker_addrs.get(&MASTER_ID))
-        .collect();
-    pods.iter()
-        .filter(|pod| pod.program == ServerKind::Broker)
-        .filter(|pod| masters.contains(&pod.address.to_string()))
-        .map(|pod| pod.name.clone())
-        .collect()
 }

@@ -4,101 +4,59 @@
 //! It compares a manifest with what each pod should currently run. So a manifest may be applied
 //! twice, and a new one may arrive while the last is being applied.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod reconcile;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use operator_core::build::{build, names};
-use operator_core::plan::ObservedCluster;
-use operator_core::security;
-use parking_lot::Mutex;
+use operator_core::build::{ClusterObjects, build};
 use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::plan::{self, LocalPlan, LocalPod, ServerKind};
+use super::plan::{self, LocalPod, ServerKind};
 use super::pod::{DesiredPodState, supervise};
-use super::{members, roles};
+use super::status_store::StatusStore;
 use crate::manifest::{self, ClusterManifest};
 use crate::state::network::{self, PodAddresses};
-use crate::state::secrets::{self, ClusterAccess, SecretMap};
 use crate::state::{
     ClusterDir, ClusterPhase, ConfiguredRole, DataRoot, LocalClusterState, PodPhase, PodState,
-    SupervisorLock,
+    SupervisorLock, secrets,
 };
-
-/// The state of all pods. Tasks can wait for a change, and every change is also written to
-/// `state.json`.
-pub(crate) struct StatusStore {
-    directory: ClusterDir,
-    state: Mutex<LocalClusterState>,
-    version: watch::Sender<u64>,
-}
-
-impl StatusStore {
-    fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
-        let mut state = self.state.lock();
-        let before = state.clone();
-        change(&mut state);
-        if *state == before {
-            return;
-        }
-        if let Err(e) = self.directory.write_state(&state) {
-            tracing::warn!("{e:#}");
-        }
-        drop(state);
-        self.version.send_modify(|v| *v += 1);
-    }
-
-    pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut PodState)) {
-        self.change(|state| {
-            if let Some(found) = state.pods.iter_mut().find(|p| p.name == pod) {
-                change(found);
-            }
-        });
-    }
-
-    pub(crate) fn state(&self) -> LocalClusterState {
-        self.state.lock().clone()
-    }
-
-    async fn wait_until(&self, mut done: impl FnMut(&LocalClusterState) -> bool) {
-        let mut version = self.version.subscribe();
-        while !done(&self.state.lock()) {
-            // The sender belongs to `self`, so this cannot fail.
-            let _ = version.changed().await;
-        }
-    }
-
-    async fn wait_for_pod(&self, name: &str, mut done: impl FnMut(&PodState) -> bool) {
-        self.wait_until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
-            .await;
-    }
-}
 
 struct PodHandle {
     desired: watch::Sender<DesiredPodState>,
     pod: Arc<LocalPod>,
+    /// See [`PodState::revision`].
+    revision: u64,
     task: JoinHandle<()>,
+}
+
+impl PodHandle {
+    /// Gives the pod new settings. Its process restarts if they need that.
+    fn update(&mut self, pod: &Arc<LocalPod>) {
+        self.revision += u64::from(!self.pod.needs_no_restart(pod));
+        self.pod = pod.clone();
+        self.desired.send_replace(DesiredPodState::Run {
+            pod: pod.clone(),
+            revision: self.revision,
+        });
+    }
 }
 
 pub(crate) struct Supervisor {
     directory: ClusterDir,
     status_store: Arc<StatusStore>,
     pods: BTreeMap<String, PodHandle>,
+    /// The last applied objects, as an API server would have them.
+    objects: ClusterObjects,
+    /// The pods that these objects ask for, name servers first.
+    desired: Vec<Arc<LocalPod>>,
     /// The last applied resource, for the rules about changes.
     applied: Option<Value>,
     _lock: SupervisorLock,
-}
-
-/// What the servers should run next. With users and certificates there are steps between one
-/// setting and the other, so that the servers reach each other at any time.
-pub(crate) struct RolloutStep {
-    plan: LocalPlan,
-    secrets: SecretMap,
-    access: ClusterAccess,
-    is_last: bool,
 }
 
 /// Refuses a manifest whose last step could not be carried out, and changes nothing. The steps
@@ -115,41 +73,14 @@ pub(super) fn check(
     plan::plan(&build(cluster), &secrets, &mut addresses.clone(), path).map(drop)
 }
 
-/// The next step of a running cluster with these pods.
-fn step(
-    directory: &ClusterDir,
-    manifest: &ClusterManifest,
-    pods: &[Arc<LocalPod>],
-    addresses: &mut PodAddresses,
-) -> Result<RolloutStep> {
-    check(directory, manifest, addresses)?;
-    let observed = ObservedCluster {
-        pods: pods.iter().map(|pod| pod.observed()).collect(),
-        ..ObservedCluster::default()
-    };
-    let mut cluster = manifest.cluster.clone();
-    cluster.security = security::effective_settings(&cluster, &observed);
-    let (path, users) = (&directory.path, manifest.topics.users());
-    let now = jiff::Timestamp::now().as_second();
-    let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
-    let plan = plan::plan(&build(&cluster), &secrets, addresses, path)?;
-    directory.write_addresses(addresses)?;
-    Ok(RolloutStep {
-        plan,
-        secrets,
-        access: ClusterAccess::new(path, &cluster.name, &cluster.security),
-        is_last: cluster.security == manifest.cluster.security,
-    })
-}
-
 /// Does everything that can fail because of a user's mistake, before any process starts.
 pub(crate) fn prepare(
     root: &DataRoot,
     directory: &ClusterDir,
     manifest: &ClusterManifest,
     single_address: bool,
-) -> Result<RolloutStep> {
-    let mut addresses = match directory.addresses()? {
+) -> Result<()> {
+    let addresses = match directory.addresses()? {
         Some(addresses) => addresses,
         None => {
             let many = !single_address && network::has_loopback_range();
@@ -169,32 +100,17 @@ pub(crate) fn prepare(
     };
     std::fs::create_dir_all(directory.logs())
         .with_context(|| format!("cannot create the directory {}", directory.logs().display()))?;
-    step(directory, manifest, &[], &mut addresses)
+    check(directory, manifest, &addresses)?;
+    directory.write_addresses(&addresses)
 }
 
 impl Supervisor {
     pub(crate) fn new(directory: ClusterDir, lock: SupervisorLock) -> Result<Self> {
-        let state = LocalClusterState {
-            namespace: directory.namespace.clone(),
-            name: directory.name.clone(),
-            supervisor: std::process::id(),
-            phase: ClusterPhase::Starting,
-            revision: 0,
-            problem: String::new(),
-            name_servers: Vec::new(),
-            access: ClusterAccess::default(),
-            data: directory.path.clone(),
-            pods: Vec::new(),
-        };
-        directory.write_state(&state)?;
-        let board = Arc::new(StatusStore {
-            directory: directory.clone(),
-            state: Mutex::new(state),
-            version: watch::Sender::new(0),
-        });
         Ok(Self {
+            status_store: Arc::new(StatusStore::new(directory.clone())?),
             directory,
-            status_store: board,
+            objects: ClusterObjects::default(),
+            desired: Vec::new(),
             pods: BTreeMap::new(),
             applied: None,
             _lock: lock,
@@ -205,18 +121,19 @@ impl Supervisor {
     pub(crate) async fn run(
         mut self,
         manifest: ClusterManifest,
-        first: RolloutStep,
         mut show: impl FnMut(&LocalClusterState),
     ) -> Result<()> {
         let mut signals = SignalListener::new()?;
-        let mut version = self.status_store.version.subscribe();
-        let board = self.status_store.clone();
-        let mut next = Some((manifest, first));
+        let mut version = self.status_store.subscribe();
+        let status_store = self.status_store.clone();
+        let mut next = Some(manifest);
         loop {
             let told = {
                 let applying = async {
-                    if let Some((manifest, step)) = next.take() {
-                        self.apply(manifest, step).await;
+                    if let Some(manifest) = next.take()
+                        && let Err(error) = self.apply(&manifest).await
+                    {
+                        self.report_failure(&error);
                     }
                 };
                 tokio::pin!(applying);
@@ -225,7 +142,7 @@ impl Supervisor {
                     tokio::select! {
                         () = &mut applying, if !applied => applied = true,
                         told = signals.next() => break told,
-                        _ = version.changed() => show(&board.state()),
+                        _ = version.changed() => show(&status_store.state()),
                     }
                 }
             };
@@ -240,21 +157,20 @@ impl Supervisor {
 
     /// Reads the manifest again. If it is invalid, the command that wrote it gets the error, and
     /// nothing changes.
-    fn reload_manifest(&self) -> Option<(ClusterManifest, RolloutStep)> {
-        let read = || -> Result<(ClusterManifest, RolloutStep)> {
+    fn reload_manifest(&self) -> Option<ClusterManifest> {
+        let read = || -> Result<ClusterManifest> {
             let path = self.directory.manifest();
             let manifest = manifest::check(&path, &manifest::read(&path)?, self.applied.as_ref())?;
-            let step = self.next_step(&manifest)?;
-            Ok((manifest, step))
+            check(&self.directory, &manifest, &self.addresses()?)?;
+            Ok(manifest)
         };
         read().map_err(|error| self.report_failure(&error)).ok()
     }
 
-    fn next_step(&self, manifest: &ClusterManifest) -> Result<RolloutStep> {
-        let addresses = self.directory.addresses()?;
-        let mut addresses = addresses.context("addresses.json is missing")?;
-        let pods: Vec<_> = self.pods.values().map(|kept| kept.pod.clone()).collect();
-        step(&self.directory, manifest, &pods, &mut addresses)
+    fn addresses(&self) -> Result<PodAddresses> {
+        self.directory
+            .addresses()?
+            .context("addresses.json is missing")
     }
 
     fn report_failure(&self, error: &anyhow::Error) {
@@ -265,140 +181,8 @@ impl Supervisor {
         });
     }
 
-    async fn apply(&mut self, manifest: ClusterManifest, mut step: RolloutStep) {
-        self.applied = Some(manifest.value.clone());
-        loop {
-            self.execute(&step).await;
-            if step.is_last {
-                break;
-            }
-            step = match self.next_step(&manifest) {
-                Ok(next) => next,
-                Err(error) => return self.report_failure(&error),
-            };
-        }
-        let declared = self.apply_metadata(&manifest, &step).await;
-        self.status_store.change(|s| {
-            s.phase = ClusterPhase::Running;
-            if let Err(error) = declared {
-                s.problem = format!("{error:#}");
-            }
-        });
-    }
-
-    /// Lets the brokers have the topics, consumer groups and users of the file.
-    async fn apply_metadata(&self, manifest: &ClusterManifest, step: &RolloutStep) -> Result<()> {
-        // Without access control brokers have no users, whatever Secrets are in the file.
-        let no_secrets = SecretMap::new();
-        let (secrets, gone) = match manifest.cluster.security.authentication {
-            Some(_) => {
-                let in_use =
-                    secrets::user_secret_names(&manifest.cluster, &manifest.topics.users());
-                let gone = secrets::removed_users(&self.directory.path, &in_use);
-                (&step.secrets, gone)
-            }
-            None => (&no_secrets, BTreeMap::new()),
-        };
-        let name_servers = step
-            .plan
-            .name_servers
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(";");
-        let admin = names::admin_secret(&manifest.cluster.name);
-        let users = gone.values().cloned().collect();
-        let topics = &manifest.topics;
-        topics.apply(&name_servers, secrets, &admin, &users).await?;
-        // A user that is created again gets another password.
-        for secret in gone.keys() {
-            let path = secrets::secret_dir(&self.directory.path, secret);
-            std::fs::remove_dir_all(&path)
-                .with_context(|| format!("cannot delete {}", path.display()))?;
-        }
-        Ok(())
-    }
-
-    /// Lets all pods run as a step says.
-    async fn execute(&mut self, step: &RolloutStep) {
-        let plan = &step.plan;
-        let mut revision = 0;
-        self.status_store.change(|s| {
-            s.revision += 1;
-            s.phase = if s.revision == 1 {
-                ClusterPhase::Starting
-            } else {
-                ClusterPhase::Updating
-            };
-            s.problem.clear();
-            s.name_servers = plan.name_servers.iter().map(ToString::to_string).collect();
-            s.access = step.access.clone();
-            revision = s.revision;
-        });
-        if let Err(e) = self.directory.replace("hosts", plan.hosts.as_bytes()) {
-            self.status_store.change(|s| s.problem = format!("{e:#}"));
-        }
-        // A newer manifest interrupted the last one before this pod was stopped.
-        let stopping = |kept: &PodHandle| matches!(*kept.desired.borrow(), DesiredPodState::Stop);
-        let leaving: Vec<String> = self
-            .pods
-            .iter()
-            .filter(|(_, kept)| stopping(kept))
-            .map(|(name, _)| name.clone())
-            .collect();
-        for name in leaving {
-            self.remove(&name).await;
-        }
-        for program in [ServerKind::NameServer, ServerKind::Broker] {
-            let pods: Vec<Arc<LocalPod>> = plan
-                .pods
-                .iter()
-                .filter(|p| p.program == program)
-                .cloned()
-                .map(Arc::new)
-                .collect();
-            let (old, new): (Vec<_>, Vec<_>) = pods
-                .into_iter()
-                .partition(|p| self.pods.contains_key(&p.name));
-            for pod in &new {
-                self.start(pod, revision);
-            }
-            let stays = |name: &String| plan.pods.iter().any(|p| p.name == *name);
-            let resized = !new.is_empty() || !self.pods.keys().all(stays);
-            if program == ServerKind::Broker && resized {
-                self.converge_members(plan).await;
-            }
-            for pod in &new {
-                // Brokers only need name servers that listen. These are ready only after brokers
-                // have registered.
-                self.status_store
-                    .wait_for_pod(&pod.name, |p| {
-                        if program == ServerKind::NameServer {
-                            p.live
-                        } else {
-                            p.phase == PodPhase::Ready
-                        }
-                    })
-                    .await;
-            }
-            self.roll(old, plan, revision).await;
-        }
-        self.converge_members(plan).await;
-        let gone: Vec<String> = self
-            .pods
-            .keys()
-            .filter(|name| !plan.pods.iter().any(|p| p.name == **name))
-            .cloned()
-            .collect();
-        for name in gone {
-            self.remove(&name).await;
-        }
-        self.status_store
-            .wait_until(|s| s.pods.iter().all(|p| p.phase == PodPhase::Ready))
-            .await;
-    }
-
-    fn start(&mut self, pod: &Arc<LocalPod>, revision: u64) {
+    fn start(&mut self, pod: &Arc<LocalPod>) {
+        let revision = 1;
         self.status_store.change(|s| {
             s.pods.push(PodState {
                 name: pod.name.clone(),
@@ -437,81 +221,10 @@ impl Supervisor {
             PodHandle {
                 desired,
                 pod: pod.clone(),
+                revision,
                 task,
             },
         );
-    }
-
-    /// Waits until every dledger group has the members of the plan. The group removes a member
-    /// before its pod is stopped.
-    async fn converge_members(&self, plan: &LocalPlan) {
-        let wanted: BTreeMap<&String, &LocalPod> = plan
-            .pods
-            .iter()
-            .filter(|pod| pod.duty == Some(ConfiguredRole::Elected))
-            .map(|pod| (&pod.group, pod))
-            .collect();
-        for (group, one) in wanted {
-            let runs = self.pods.values().map(|kept| kept.pod.clone());
-            let pods: Vec<Arc<LocalPod>> = runs.filter(|pod| pod.group == *group).collect();
-            members::converge(&pods, &one.members, |why| {
-                for pod in &pods {
-                    self.status_store.update(&pod.name, |p| {
-                        if p.phase != PodPhase::Ready {
-                            p.message = why.to_owned();
-                        }
-                    });
-                }
-            })
-            .await;
-        }
-    }
-
-    /// Restarts pods with changed settings one at a time and waits for each. Slaves restart before
-    /// their master and followers before their leader, so that a master finds its slaves again, and
-    /// a dledger group has only one change of its leader.
-    async fn roll(&mut self, pods: Vec<Arc<LocalPod>>, plan: &LocalPlan, revision: u64) {
-        let mut left = Vec::new();
-        for pod in pods {
-            let Some(kept) = self.pods.get_mut(&pod.name) else {
-                continue;
-            };
-            if !kept.pod.needs_no_restart(&pod) {
-                left.push(pod);
-            } else if kept.pod != pod {
-                // Used at its next start.
-                kept.pod = pod.clone();
-                kept.desired
-                    .send_replace(DesiredPodState::Run { pod, revision });
-            }
-        }
-        loop {
-            // The roles are read again each time, because a restart can change the leader.
-            let masters = if left
-                .iter()
-                .any(|pod| pod.duty == Some(ConfiguredRole::Elected))
-            {
-                roles::masters(&plan.name_servers, &plan.pods).await
-            } else {
-                BTreeSet::new()
-            };
-            let Some(pod) = next_to_roll(&left, &masters) else {
-                return;
-            };
-            left.retain(|other| other.name != pod.name);
-            let Some(kept) = self.pods.get_mut(&pod.name) else {
-                continue;
-            };
-            kept.pod = pod.clone();
-            let name = pod.name.clone();
-            kept.desired
-                .send_replace(DesiredPodState::Run { pod, revision });
-            self.status_store
-                .wait_for_pod(&name, |p| {
-                    p.revision == revision && p.phase == PodPhase::Ready
-                })
-                .await;
-        }
     }
 
     async fn remove(&mut self, name: &str) {
@@ -549,7 +262,7 @@ impl Supervisor {
                     going.insert(name, kept);
                 }
             }
-            let mut version = self.status_store.version.subscribe();
+            let mut version = self.status_store.subscribe();
             for (name, kept) in &mut going {
                 loop {
                     tokio::select! {
@@ -569,18 +282,6 @@ impl Supervisor {
             show(&self.status_store.state());
         }
     }
-}
-
-/// The pod that restarts next: group by group, slaves and followers first, then masters.
-fn next_to_roll(left: &[Arc<LocalPod>], masters: &BTreeSet<String>) -> Option<Arc<LocalPod>> {
-    let rank = |pod: &LocalPod| match pod.duty {
-        None | Some(ConfiguredRole::Slave) => 0,
-        Some(ConfiguredRole::Elected) => 1 + i32::from(masters.contains(&pod.name)),
-        Some(ConfiguredRole::Master) => 2,
-    };
-    left.iter()
-        .min_by_key(|pod| (pod.group.clone(), rank(pod), pod.name.clone()))
-        .cloned()
 }
 
 const LAST_TO_STOP: u8 = 2;
@@ -625,75 +326,5 @@ impl SignalListener {
             _ = self.hangup.recv() => SupervisorSignal::Stop,
             _ = self.apply.recv() => SupervisorSignal::Apply,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::{Ipv4Addr, SocketAddr};
-    use std::time::Duration;
-
-    use super::*;
-
-    fn pod(name: &str, group: &str, duty: Option<ConfiguredRole>) -> Arc<LocalPod> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        Arc::new(LocalPod {
-            name: name.to_owned(),
-            program: duty.map_or(ServerKind::NameServer, |_| ServerKind::Broker),
-            duty,
-            group: group.to_owned(),
-            args: Vec::new(),
-            env: BTreeMap::new(),
-            files: BTreeMap::new(),
-            directories: Vec::new(),
-            log: "log".into(),
-            address,
-            http: address,
-            grpc: None,
-            grace: Duration::ZERO,
-            members: BTreeMap::new(),
-            tls: None,
-            enforces_users: false,
-            signs: None,
-        })
-    }
-
-    fn order(mut left: Vec<Arc<LocalPod>>, masters: &[&str]) -> Vec<String> {
-        let masters = masters.iter().map(|m| (*m).to_owned()).collect();
-        let mut order = Vec::new();
-        while let Some(next) = next_to_roll(&left, &masters) {
-            left.retain(|pod| pod.name != next.name);
-            order.push(next.name.clone());
-        }
-        order
-    }
-
-    #[test]
-    fn who_copies_is_restarted_before_who_is_copied_from() {
-        let (master, slave) = (Some(ConfiguredRole::Master), Some(ConfiguredRole::Slave));
-        let pods = vec![
-            pod("b-0-0", "b-0", master),
-            pod("b-0-1", "b-0", slave),
-            pod("b-0-2", "b-0", slave),
-            pod("b-1-0", "b-1", master),
-            pod("b-1-1", "b-1", slave),
-        ];
-        assert_eq!(
-            order(pods, &[]),
-            ["b-0-1", "b-0-2", "b-0-0", "b-1-1", "b-1-0"]
-        );
-        let elected = Some(ConfiguredRole::Elected);
-        let pods = ["b-0-0", "b-0-1", "b-0-2"]
-            .map(|name| pod(name, "b-0", elected))
-            .to_vec();
-        assert_eq!(order(pods, &["b-0-1"]), ["b-0-0", "b-0-2", "b-0-1"]);
-    }
-
-    #[test]
-    fn masters_stop_before_slaves_and_these_before_name_servers() {
-        let stage = |duty| shutdown_stage(&pod("p", "g", duty));
-        assert!(stage(Some(ConfiguredRole::Master)) < stage(Some(ConfiguredRole::Slave)));
-        assert!(stage(Some(ConfiguredRole::Slave)) < stage(None));
-        assert_eq!(stage(None), LAST_TO_STOP);
     }
 }

@@ -2,11 +2,16 @@
 //! when the file is applied, by the same rules as on Kubernetes. Users that are no longer in the
 //! file are deleted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
+use operator_core::names;
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{self, BrokerGroupMetadata, MetadataKind};
+use operator_core::topics::{self, MetadataKind};
+use operator_core::validate::ValidatedCluster;
+use operator_executor::metadata::{
+    MetadataAdmin, RemotingMetadataAdmin, apply_changes, read_group,
+};
 
 use crate::client::admin;
 use crate::manifest::ManifestMetadata;
@@ -14,13 +19,13 @@ use crate::state::secrets::SecretMap;
 
 impl ManifestMetadata {
     /// Creates them on all masters, or changes them. The error names the first one that a broker
-    /// refuses. `secrets` has the users' passwords and the Secret `admin` of the first user, and
+    /// refuses. `secrets` has the users' passwords and the Secret of the first user, and
     /// `gone` the names of users to delete.
     pub(crate) async fn apply(
         &self,
         name_servers: &str,
         secrets: &SecretMap,
-        admin_secret: &str,
+        cluster: &ValidatedCluster,
         gone: &BTreeSet<String>,
     ) -> Result<()> {
         let mut users = self.users.clone();
@@ -34,6 +39,7 @@ impl ManifestMetadata {
                     true
                 })
         });
+        let admin_secret = &names::admin_secret(&cluster.name);
         if let Some(data) = secrets.get(admin_secret) {
             users.push(topics::initial_user(
                 admin_secret,
@@ -54,43 +60,35 @@ impl ManifestMetadata {
             if declarations.is_empty() && gone.is_empty() {
                 continue;
             }
-            let table = match kind {
-                MetadataKind::Topic => admin::MetadataKind::Topics,
-                MetadataKind::ConsumerGroup => admin::MetadataKind::ConsumerGroups,
-                MetadataKind::User => admin::MetadataKind::Users,
-            };
             let admin = admin(name_servers);
             let masters = admin.masters(None).await?;
-            let names: BTreeSet<&str> = declarations
+            let masters: BTreeMap<_, _> = masters
                 .iter()
-                .map(|d| &d.name)
-                .chain(&gone)
-                .map(String::as_str)
+                .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
                 .collect();
+            let admin = &*RemotingMetadataAdmin::default().with_client(admin.client());
+            let mut names = gone.clone();
+            names.extend(declarations.iter().map(|d| d.name.clone()));
             let mut brokers = Vec::new();
-            for (name, address) in &masters {
-                let wanted = |name: &str| names.contains(name);
-                let rows = admin.settings(address, table, None, wanted).await?;
-                let table = rows.map(|(_, rows)| rows).unwrap_or_default();
-                brokers.push(BrokerGroupMetadata::new(name, Ok(table)));
+            for (name, master) in &masters {
+                let broker = read_group(admin, kind, name, master, declarations, &names).await;
+                if let Err(why) = &broker.table {
+                    bail!("{why}");
+                }
+                brokers.push(broker);
             }
+            let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
+            topics::pin_ordered_topics(&mut brokers, &rebalanced);
             let plan = topics::plan(kind, declarations, &brokers, &gone);
-            for deletion in plan.deletions {
-                for address in deletion.brokers.iter().filter_map(|name| masters.get(name)) {
-                    admin
-                        .delete_settings(address, table, &deletion.name)
-                        .await?;
+            for deletion in &plan.deletions {
+                for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
+                    admin.delete(address, kind, &deletion.name).await?;
                 }
             }
-            for change in plan.changes {
-                let (name, before) = (&change.name, change.before.as_ref());
-                let Some(address) = masters.get(&change.broker) else {
-                    continue;
-                };
-                let done = admin.set_settings(address, table, name, before, &change.after);
-                if let Err(error) = done.await {
-                    bail!("{} {name}: {error}", kind.noun());
-                }
+            let failures =
+                apply_changes(admin, kind, &cluster.namespace, &masters, &plan.changes).await;
+            if let Some(((_, name), failure)) = failures.first_key_value() {
+                bail!("{} {name}: {}", kind.noun(), failure.why);
             }
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! The files of a local cluster, through which its supervisor informs the other commands.
 //!
 //! The directory `<data>/<namespace>/<name>/` has `cluster.yaml` (the wanted cluster),
-//! `addresses.json`, `state.json` (the running pods), `removal` (while a broker group is being
-//! removed), `lock` (held by the supervisor while it runs, so that a dead one is recognised),
+//! `addresses.json`, `state.json` (the running pods), `groups.json` (the broker groups that
+//! exist), `lock` (held by the supervisor while it runs, so that a dead one is recognised),
 //! `hosts`, `logs/`, and a directory for each pod with its configuration and data.
 
 pub(crate) mod network;
@@ -15,6 +15,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use operator_core::validate::GroupCloseReason;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::network::{LoopbackNetwork, PodAddresses};
@@ -23,9 +25,6 @@ use self::secrets::ClusterAccess;
 /// This variable is set for every pod's process. The process then ends with its supervisor, and
 /// `mqshutdown` does not stop it.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
-
-/// This file exists while a broker group is being removed.
-const REMOVAL: &str = "removal";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DataRoot(PathBuf);
@@ -154,26 +153,21 @@ impl ClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// Whether the removal of a broker group has begun and is not finished. The group takes no
-    /// messages.
-    pub(crate) fn is_removal_pending(&self) -> bool {
-        self.path.join(REMOVAL).exists()
+    /// For each existing broker group, why it takes no messages, if so.
+    pub(crate) fn groups(&self) -> Result<Option<Vec<Option<GroupCloseReason>>>> {
+        self.read_json("groups.json")
     }
 
-    pub(crate) fn set_removal_pending(&self, goes_on: bool) -> Result<()> {
-        if goes_on {
-            return self.replace(REMOVAL, b"");
-        }
-        match std::fs::remove_file(self.path.join(REMOVAL)) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(e).with_context(|| format!("cannot delete {REMOVAL}"))
-            }
-            _ => Ok(()),
-        }
+    pub(crate) fn write_groups(&self, groups: &[Option<GroupCloseReason>]) -> Result<()> {
+        self.replace("groups.json", &serde_json::to_vec(groups)?)
     }
 
     pub(crate) fn addresses(&self) -> Result<Option<PodAddresses>> {
-        let path = self.path.join("addresses.json");
+        self.read_json("addresses.json")
+    }
+
+    fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        let path = self.path.join(name);
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map(Some)
@@ -257,7 +251,7 @@ pub(crate) struct PodState {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) pid: Option<u32>,
     pub(crate) restarts: u32,
-    /// The revision of the manifest with which it was started.
+    /// Grows with each restart for new settings.
     #[serde(default)]
     pub(crate) revision: u64,
     /// Time of its start in milliseconds.
@@ -280,6 +274,12 @@ pub(crate) struct LocalClusterState {
     /// Why the last manifest could not be applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) problem: String,
+    /// What the next step waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) waiting: Option<String>,
+    /// The progress of the removal of a broker group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
     /// How commands reach the servers, if these have users or TLS.
     #[serde(default, skip_serializing_if = "ClusterAccess::is_open")]

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use k8s_openapi::api::core::v1::Secret;
-use operator_core::build::names;
-use operator_core::security::{self, SecretData, SecuritySettings};
-use operator_core::validate::ValidatedCluster;
+use operator_core::names;
+use operator_core::security::{self, SecretData};
+use operator_core::validate::{SecuritySettings, ValidatedCluster};
 use remoting::tls::PemBundle;
 use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
@@ -141,8 +141,7 @@ impl SecretStore<'_> {
                     key: data[security::PRIVATE_KEY].clone(),
                     trust: data.get(security::CA_CERTIFICATE).cloned(),
                 };
-                remoting::tls::verify_mutual(&pem, now)
-                    .map_err(|error| unusable(name, &error.to_string()))?;
+                remoting::tls::verify_mutual(&pem, now).map_err(|error| unusable(name, &error))?;
             }
             return self.keep(name, data).map(drop);
         }
@@ -202,7 +201,7 @@ fn random() -> Result<[u8; security::RANDOM_BYTES]> {
     Ok(bytes)
 }
 
-fn unusable(name: &str, why: &str) -> anyhow::Error {
+fn unusable(name: &str, why: &dyn std::fmt::Display) -> anyhow::Error {
     anyhow!("Secret {name} cannot be used: {why}")
 }
 

@@ -5,6 +5,7 @@ mod backup;
 mod console;
 mod metadata_status;
 mod pod;
+mod reference;
 mod rocket_backup;
 mod rocket_cluster;
 mod rocket_consumer_group;
@@ -106,6 +107,17 @@ pub fn crd_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error>
         ))
     };
     crds().into_iter().map(file).collect()
+}
+
+/// The text of every file that `crdgen` writes, by its path in the repository.
+pub fn generated_files() -> Result<BTreeMap<String, String>, serde_saphyr::ser::Error> {
+    let mut files = BTreeMap::from([("docs/crd-reference.md".to_owned(), reference::markdown())]);
+    for (name, text) in crd_files()? {
+        for directory in ["crds", "charts/rocketcluster-operator/files"] {
+            files.insert(format!("{directory}/{name}"), text.clone());
+        }
+    }
+    Ok(files)
 }
 
 /// [`crds`] as one YAML text.

@@ -112,8 +112,8 @@ pub struct RocketClusterSpec {
     /// Access for clients outside of the Kubernetes cluster. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessSpec>,
-    /// Web pages that show the cluster; `console: {}` is enough. Default: none. They have no
-    /// sign-in: whoever reaches them can read all messages.
+    /// Web pages that show the cluster; `console: {}` is enough. Default: none. Without
+    /// sign-in (`signIn`, `proxy`), whoever reaches them can read all messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleSpec>,
     /// Users, permissions and TLS. Default: whoever reaches the servers may do everything.

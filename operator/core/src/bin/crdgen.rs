@@ -1,11 +1,8 @@
-//! Writes the custom resource definitions, one file for each kind, into `crds/` and into the chart:
-//! `cargo run -p operator-core --bin crdgen`.
+//! Writes the custom resource definitions, one file for each kind, into `crds/` and into the chart,
+//! and their reference into `docs/`: `cargo run -p operator-core --bin crdgen`.
 
 use std::path::Path;
 use std::process::ExitCode;
-
-/// The directories that have the files, in the root of the repository.
-const OUTPUT_DIRS: [&str; 2] = ["crds", "charts/rocketcluster-operator/files"];
 
 fn main() -> ExitCode {
     match write() {
@@ -19,10 +16,8 @@ fn main() -> ExitCode {
 
 fn write() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    for (name, text) in operator_core::api::crd_files()? {
-        for directory in OUTPUT_DIRS {
-            std::fs::write(root.join(directory).join(&name), &text)?;
-        }
+    for (path, text) in operator_core::api::generated_files()? {
+        std::fs::write(root.join(path), text)?;
     }
     Ok(())
 }

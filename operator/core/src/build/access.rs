@@ -7,8 +7,8 @@ use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_PORT, BROKER_VIP_PORT, ClusterComponent,
     NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_PORT, broker_service, name_server_service, names,
 };
-use crate::access::ports;
 use crate::api::{AccessSpec, AccessType};
+use crate::ports::external_ports;
 use crate::validate::ValidatedCluster;
 
 /// The Services of name servers and brokers. With HostPort none is needed.
@@ -52,7 +52,7 @@ pub(super) fn services(cluster: &ValidatedCluster) -> Vec<Service> {
     }
     for group in 0..cluster.broker.groups {
         for ordinal in 0..cluster.broker.replicas(group) {
-            let chosen = first.map(|first| ports(first, group, ordinal));
+            let chosen = first.map(|first| external_ports(first, group, ordinal));
             let open = vec![
                 port("remoting", BROKER_PORT, BROKER_PORT, chosen.map(|p| p.main)),
                 port(

@@ -9,12 +9,9 @@ use k8s_openapi::api::core::v1::{
 use super::pod::{container_security, pod_name, requests};
 use super::{BACKUP_PORT, CLAIM, DATA_DIR, STORE_DIR, meta, names};
 use crate::api::ClusterMode;
+use crate::names::{BACKUP, RESTORE};
 use crate::validate::ValidatedCluster;
 
-/// Name of the sidecar.
-pub const BACKUP: &str = "backup";
-/// Name of the init container and of its volume.
-pub const RESTORE: &str = "restore";
 /// Where the init container has [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
 const RESTORED_KEY: &str = "done";

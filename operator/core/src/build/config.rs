@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use config::properties::DYNAMIC_MARK;
+
 use super::{
     BROKER_GRPC_EXTERNAL_PORT, BROKER_GRPC_PORT, BROKER_HA_PORT, BROKER_HTTP_PORT, BROKER_PORT,
     BROKER_RAFT_PORT, DATA_DIR, NAME_SERVER_EXTERNAL_PORT, NAME_SERVER_HTTP_PORT, NAME_SERVER_PORT,
@@ -47,9 +49,6 @@ pub fn name_server_conf(cluster: &ValidatedCluster) -> String {
 
 const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration";
 
-/// Keys below this line of a file can be changed in a running broker, so a change of them causes no
-/// restart. The same line is in `config::properties`.
-pub const DYNAMIC_MARK: &str = "# dynamic";
 /// [`DYNAMIC_MARK`] as a line of its own. A value may end with the same text.
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
@@ -228,23 +227,4 @@ pub(crate) fn with_dynamic_part(old: &str, new: &str) -> String {
         (text[..at].to_owned(), text[at..].to_owned())
     };
     split(old).0 + &split(new).1
-}
-
-/// The 64-bit FNV-1a hash of the file up to the line [`DYNAMIC_MARK`], as 16 hexadecimal digits.
-/// Brokers and name servers report the same hash of the file with which they started
-/// (`config::properties`).
-pub fn config_hash(file: &[u8]) -> String {
-    let mut counts = 0;
-    for line in file.split_inclusive(|&byte| byte == b'\n') {
-        if line.trim_ascii_end() == DYNAMIC_MARK.as_bytes() {
-            break;
-        }
-        counts += line.len();
-    }
-    let hash = file[..counts]
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        });
-    format!("{hash:016x}")
 }

@@ -13,7 +13,6 @@ mod access;
 mod backup;
 pub(crate) mod config;
 pub(crate) mod console;
-pub mod names;
 mod network_policy;
 mod pod;
 pub(crate) mod security;
@@ -21,11 +20,12 @@ mod stateful_set;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use backup::{BACKUP, GROUPS_KEY, RESTORE};
+pub use ::config::properties::{DYNAMIC_MARK, config_hash};
+pub use backup::GROUPS_KEY;
 pub(crate) use config::with_dynamic_part;
 pub use config::{
-    DYNAMIC_MARK, PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, config_hash,
-    name_server_conf, raft_address, write_properties,
+    PERM_READ_ONLY, PERMISSION, broker_conf, broker_dynamic, name_server_conf, raft_address,
+    write_properties,
 };
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
@@ -33,9 +33,11 @@ use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-pub use security::{TLS_VOLUMES, enforces_auth, password_rotation_of, tls_of};
+pub use security::{enforces_auth, password_rotation_of, tls_of};
 
 use crate::api::{AccessType, ClusterMode, GROUP, ReplicaRole, VERSION};
+use crate::names;
+pub use crate::names::{BACKUP, RESTORE, TLS_VOLUMES};
 use crate::validate::ValidatedCluster;
 
 /// Port of the name servers.
@@ -84,7 +86,7 @@ pub const ANNOTATION_DYNAMIC_KEYS: &str = "rocketcluster.io/dynamic-keys";
 
 /// The operator's version that made a StatefulSet's pod template and configuration.
 pub const ANNOTATION_VERSION: &str = "rocketcluster.io/operator-version";
-/// Fingerprint of the spec that they were made from ([`crate::asked`]).
+/// Fingerprint of the spec that they were made from ([`crate::spec_hash`]).
 pub const ANNOTATION_SPEC_HASH: &str = "rocketcluster.io/spec-hash";
 /// The pod template as it was applied. A later version of the operator keeps it until the cluster's
 /// turn, and manual changes are undone with it.

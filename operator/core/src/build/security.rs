@@ -7,21 +7,15 @@ use k8s_openapi::api::core::v1::{
 
 use super::{ClusterComponent, names};
 use crate::api::SecurityMode;
+use crate::names::{EXTRA_CA_VOLUME, TLS_VOLUME};
 use crate::security::{
-    BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, INITIAL_USER, PASSWORD, PRIVATE_KEY,
-    PasswordRotation, TlsSettings, USERNAME,
+    BROKERS_USER, CA_CERTIFICATE, CERTIFICATE, INITIAL_USER, PASSWORD, PRIVATE_KEY, USERNAME,
 };
-use crate::validate::ValidatedCluster;
+use crate::validate::{PasswordRotation, TlsSettings, ValidatedCluster};
 
-/// The volume with the certificates.
-const TLS_VOLUME: &str = "rocketmq-tls";
-/// Its path in a pod.
+/// Paths of the volumes with certificates in a pod.
 const TLS_DIR: &str = "/etc/rocketmq-tls";
-/// The volume with the authority of [`TlsSettings::extra_ca`], and its path in a pod.
-const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
 const EXTRA_CA_DIRECTORY: &str = "/etc/rocketmq-extra-ca";
-/// The names of all volumes with certificates.
-pub const TLS_VOLUMES: [&str; 2] = [TLS_VOLUME, EXTRA_CA_VOLUME];
 const ENFORCING: &str = "-Dtls.server.mode=enforcing";
 const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
 const VERIFY_PEERS: &str = "-Dtls.server.authPeers=true";

@@ -77,7 +77,7 @@ pub(super) fn configure(
         }
     }
     for (group, keys) in still_given.into_iter().filter(|(_, keys)| !keys.is_empty()) {
-        let name = crate::build::names::broker_group(&cluster.name, group);
+        let name = crate::names::broker_group(&cluster.name, group);
         let map = objects
             .config_maps
             .iter_mut()

@@ -3,7 +3,8 @@
 
 use super::{ObservedCluster, ObservedPod, RaftMemberStatus, ReplicationStatus};
 use crate::api::{ClusterMode, ReplicaRole};
-use crate::build::{configured_role, names};
+use crate::build::configured_role;
+use crate::names;
 use crate::validate::ValidatedCluster;
 
 /// A broker counts as caught up if it is at most this many bytes behind its master. This is the

@@ -4,7 +4,8 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 
 use super::ObservedCluster;
-use crate::build::{ANNOTATION_SIZE, ClusterObjects, names};
+use crate::build::{ANNOTATION_SIZE, ClusterObjects};
+use crate::names;
 use crate::validate::ValidatedCluster;
 
 /// Keeps the size of each group, because a change of it needs running brokers.

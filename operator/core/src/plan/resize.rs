@@ -14,7 +14,8 @@ use super::{
     MembershipChange, MembershipStep, ObservedCluster, RejectedChange, outdated, target_revision,
 };
 use crate::api::ClusterMode;
-use crate::build::{names, raft_address};
+use crate::build::raft_address;
+use crate::names;
 use crate::validate::ValidatedCluster;
 
 /// The decisions about sizes.

@@ -21,13 +21,13 @@ pub(super) mod lost;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use protocol::body::{TopicConfig, UnreadMessages};
 
 use self::lost::{LostGroupEntry, MIN_ABSENCE_SECONDS};
 use super::{ObservedCluster, parallel_restart};
 use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
-use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION, names};
-use crate::topics::{FIFO, MESSAGE_TYPE};
+use crate::build::{ANNOTATION_CLOSED, PERM_READ_ONLY, PERMISSION};
+use crate::names;
 use crate::validate::{GroupCloseReason, ValidatedCluster};
 
 /// Clients ask for routes every 30 s. If no message has arrived for this long, they all know that
@@ -50,73 +50,50 @@ pub struct TopicSummary {
     pub ordered: bool,
 }
 
-impl TopicSummary {
-    /// `order` and `attributes` are those of the topic's settings.
-    pub fn new(write_queues: i32, order: bool, attributes: &BTreeMap<String, String>) -> Self {
+/// Attribute of a topic: the type of its messages (5.x).
+pub(crate) const MESSAGE_TYPE: &str = "message.type";
+/// Value of [`MESSAGE_TYPE`] for messages with an order.
+pub(crate) const FIFO: &str = "FIFO";
+
+impl From<&TopicConfig> for TopicSummary {
+    fn from(config: &TopicConfig) -> Self {
+        let message_type = config.attributes.get(MESSAGE_TYPE);
         Self {
-            write_queues,
-            ordered: order
-                || attributes
-                    .get(MESSAGE_TYPE)
-                    .is_some_and(|kind| kind == FIFO),
+            write_queues: config.writable_queues(),
+            ordered: config.order || message_type.is_some_and(|kind| kind == FIFO),
         }
     }
 }
 
-/// What would be missing if a broker were removed, as its master reports it.
-#[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BrokerBacklog {
-    /// For how long no message has arrived.
-    pub quiet_ms: i64,
-    /// Messages that are not due yet.
-    pub delayed: i64,
-    /// Transactions that are neither committed nor rolled back.
-    pub half: i64,
-    pub groups: Vec<ConsumerGroupBacklog>,
-    /// Messages of topics that no consumer group reads, by topic.
-    pub topics: BTreeMap<String, i64>,
-}
+/// The unread messages that keep a broker from being removed.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BlockingBacklog(pub(crate) UnreadMessages);
 
-/// A consumer group that has not read everything.
-#[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ConsumerGroupBacklog {
-    #[serde(rename = "group")]
-    pub name: String,
-    pub messages: i64,
-    pub online: bool,
-}
-
-impl BrokerBacklog {
-    /// Reads the response of a master. `None` if it has another form.
-    pub fn read(response: &impl Serialize) -> Option<Self> {
-        serde_json::from_value(serde_json::to_value(response).ok()?).ok()
-    }
-
-    /// What keeps the broker from being removed.
-    fn blocking_backlog(mut self, ignored: &ScaleInSpec) -> Self {
-        self.groups
-            .retain(|group| !ignored.ignored_consumer_groups.contains(&group.name));
-        self.topics
+impl BlockingBacklog {
+    fn new(mut unread: UnreadMessages, ignored: &ScaleInSpec) -> Self {
+        unread
+            .groups
+            .retain(|row| !ignored.ignored_consumer_groups.contains(&row.group));
+        unread
+            .topics
             .retain(|topic, _| !ignored.ignored_topics.contains(topic));
-        self
+        Self(unread)
     }
 
     /// The number of messages that still have to be read or delivered.
     pub fn messages(&self) -> i64 {
-        let read_later = self.groups.iter().map(|group| group.messages);
-        self.delayed + self.half + read_later.sum::<i64>() + self.topics.values().sum::<i64>()
+        let read_later = self.0.groups.iter().map(|group| group.messages);
+        self.0.delayed + self.0.half + read_later.sum::<i64>() + self.0.topics.values().sum::<i64>()
     }
 
     pub fn is_quiet(&self) -> bool {
-        self.quiet_ms >= QUIET_MS
+        self.0.quiet_ms >= QUIET_MS
     }
 
     /// Whether nothing will change until the user does something.
     pub fn is_stuck(&self) -> bool {
-        let is_read = self.groups.iter().any(|group| group.online);
-        self.is_quiet() && self.delayed + self.half == 0 && !is_read && self.messages() > 0
+        let is_read = self.0.groups.iter().any(|group| group.online);
+        self.is_quiet() && self.0.delayed + self.0.half == 0 && !is_read && self.messages() > 0
     }
 }
 
@@ -125,7 +102,7 @@ impl BrokerBacklog {
 pub struct RequiredReports {
     /// Every master's [`BrokerInventory`], and the order topics of the name servers.
     pub inventory: bool,
-    /// [`BrokerBacklog`] of the master of this group.
+    /// [`UnreadMessages`] of the master of this group.
     pub unread: Option<i32>,
 }
 
@@ -160,13 +137,13 @@ pub struct MetadataCopy {
 }
 
 /// The removal of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ScaleInProgress {
     /// `brokerName`.
     pub group: String,
     pub step: ScaleInStep,
     /// What its master still has, if it told that.
-    pub left: Option<BrokerBacklog>,
+    pub left: Option<BlockingBacklog>,
     /// Which answer is missing.
     pub waiting: Option<String>,
     /// What the user can do if it stays missing.
@@ -545,7 +522,7 @@ impl ScalingPlanner<'_> {
                 ));
             }
             let open = self.writable_broker(group);
-            let is_empty = |left: &BrokerBacklog| left.is_quiet() && left.messages() == 0;
+            let is_empty = |left: &BlockingBacklog| left.is_quiet() && left.messages() == 0;
             let is_done = ready && scale_in.left.as_ref().is_some_and(is_empty);
             if let Some(open) = open {
                 scale_in.waiting = Some(format!("{open} still takes messages"));
@@ -578,11 +555,11 @@ impl ScalingPlanner<'_> {
             .map(|pod| pod.name.clone())
     }
 
-    fn remaining_backlog(&self, group: i32) -> Option<BrokerBacklog> {
+    fn remaining_backlog(&self, group: i32) -> Option<BlockingBacklog> {
         let (master, _) = self.known.get(&group)?;
         let server = self.observed.pod(master)?.server.as_ref()?;
         let unread = server.unread.clone()?;
-        Some(unread.blocking_backlog(&self.cluster.broker.scale_in))
+        Some(BlockingBacklog::new(unread, &self.cluster.broker.scale_in))
     }
 }
 

@@ -25,7 +25,7 @@ fn pod<'a>(observed: &'a mut ObservedCluster, name: &str) -> &'a mut ObservedPod
 }
 
 fn restart(plan: &ReconcilePlan) -> Option<&str> {
-    plan.restart.as_ref().map(|restart| restart.pod.as_str())
+    plan.restarts().first().map(|restart| restart.pod.as_str())
 }
 
 #[test]
@@ -33,11 +33,18 @@ fn nothing_is_restarted_when_all_is_well_or_nothing_is_there() {
     let cluster = multi_master();
     let all_well = plan(&cluster, &healthy(&cluster));
     assert_eq!(
-        (all_well.restart, all_well.outdated.len(), all_well.waiting),
+        (
+            all_well.restarts().first().cloned(),
+            all_well.outdated.len(),
+            all_well.waiting
+        ),
         (None, 0, None)
     );
     let nothing = plan(&cluster, &ObservedCluster::default());
-    assert_eq!((nothing.restart, nothing.outdated.len()), (None, 0));
+    assert_eq!(
+        (nothing.restarts().first().cloned(), nothing.outdated.len()),
+        (None, 0)
+    );
     assert_eq!(
         nothing.waiting.as_deref(),
         Some("demo-namesrv-1 is being created")
@@ -53,7 +60,9 @@ fn a_roll_goes_one_by_one_name_servers_first() {
     let mut order = Vec::new();
     loop {
         let next = plan(&cluster, &observed);
-        let Some(restart) = next.restart else { break };
+        let Some(restart) = next.restarts().first().cloned() else {
+            break;
+        };
         order.push(restart.pod.clone());
         let pod = pod(&mut observed, &restart.pod);
         assert_eq!(pod.uid, restart.uid);
@@ -61,23 +70,23 @@ fn a_roll_goes_one_by_one_name_servers_first() {
         // Meanwhile no other pod may restart.
         pod.terminating = true;
         let name = restart.pod.clone();
-        assert_eq!(plan(&cluster, &observed).restart, None);
+        assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
         *self::pod(&mut observed, &name) = ObservedPod {
             name: name.clone(),
             uid: "new".to_owned(),
             revision: Some("r2".to_owned()),
             ..ObservedPod::default()
         };
-        assert_eq!(plan(&cluster, &observed).restart, None);
+        assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
         let fresh = healthy(&cluster);
         let pod = self::pod(&mut observed, &name);
         pod.ready = true;
-        assert_eq!(plan(&cluster, &observed).restart, None);
+        assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
         let pod = self::pod(&mut observed, &name);
         pod.server = fresh.pod(&name).unwrap().server.clone();
         if name.contains("broker") {
             pod.server.as_mut().unwrap().registered = false;
-            assert_eq!(plan(&cluster, &observed).restart, None);
+            assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
             self::pod(&mut observed, &name)
                 .server
                 .as_mut()
@@ -115,7 +124,7 @@ fn nothing_is_decided_before_kubernetes_has_seen_the_change() {
     new_image(&mut observed);
     observed.stateful_sets[2].metadata.generation = Some(2);
     let plan = plan(&cluster, &observed);
-    assert_eq!(plan.restart, None);
+    assert_eq!(plan.restarts().first().cloned(), None);
     assert_eq!(
         plan.waiting.as_deref(),
         Some("Kubernetes has not seen the last change of demo-broker-1")
@@ -222,7 +231,7 @@ fn a_change_that_repairs_failing_sidecars_reaches_all_brokers() {
         {
             (pod.ready, pod.trouble) = (false, Some("CrashLoopBackOff".to_owned()));
         }
-        while let Some(restart) = plan(&cluster, &observed).restart {
+        while let Some(restart) = plan(&cluster, &observed).restarts().first().cloned() {
             let pod = pod(&mut observed, &restart.pod);
             (pod.ready, pod.trouble, pod.revision) = (true, None, Some("r2".to_owned()));
         }
@@ -355,7 +364,7 @@ fn order_of(cluster: &ValidatedCluster) -> Vec<String> {
     let mut observed = with_replication(cluster);
     new_image(&mut observed);
     let mut order = Vec::new();
-    while let Some(restart) = plan(cluster, &observed).restart {
+    while let Some(restart) = plan(cluster, &observed).restarts().first().cloned() {
         pod(&mut observed, &restart.pod).revision = Some("r2".to_owned());
         order.push(restart.pod);
     }
@@ -522,7 +531,7 @@ fn a_majority_of_members_that_are_caught_up_stays() {
     for expected in [Some("demo-broker-0-4"), Some("demo-broker-0-3"), None] {
         let next = plan(&cluster, &observed);
         assert_eq!(restart(&next), expected);
-        if let Some(restart) = next.restart {
+        if let Some(restart) = next.restarts().first().cloned() {
             pod(&mut observed, &restart.pod).revision = Some("r2".to_owned());
             // It stays behind, and does not restart again.
         }
@@ -549,7 +558,7 @@ fn without_a_leader_nothing_that_runs_is_touched_but_what_is_broken() {
     }
     let seen = plan(&cluster, &observed);
     assert_eq!(seen.waiting.as_deref(), Some("broker-0 has no leader"));
-    assert_eq!((restart(&seen), &seen.member_step), (None, &None));
+    assert_eq!((restart(&seen), seen.member_step()), (None, None));
 }
 
 #[test]
@@ -591,7 +600,7 @@ fn a_leader_that_is_not_well_goes_last_all_the_same() {
         pod(&mut observed, "demo-broker-0-1").ready = expected.is_none();
         let next = plan(&cluster, &observed);
         assert_eq!(restart(&next), expected);
-        if let Some(restart) = next.restart {
+        if let Some(restart) = next.restarts().first().cloned() {
             pod(&mut observed, &restart.pod).revision = Some("r2".to_owned());
         }
     }
@@ -626,7 +635,7 @@ fn members_that_are_asked_for_join_one_by_one() {
     let (three, five) = (dledger(3), dledger(5));
     // One new pod is started. The second one waits for it.
     let first = plan(&five, &with_replication(&three));
-    assert_eq!(first.member_step, None);
+    assert_eq!(first.member_step(), None);
     assert_eq!(
         first.objects.stateful_sets[1]
             .spec
@@ -645,7 +654,7 @@ fn members_that_are_asked_for_join_one_by_one() {
             member.peers.retain(|peer| peer.id != "n3");
         }
     }
-    let step = plan(&five, &observed).member_step.unwrap();
+    let step = plan(&five, &observed).member_step().cloned().unwrap();
     assert_eq!(step.leader, "demo-broker-0-1");
     assert_eq!(
         step.change,
@@ -658,7 +667,7 @@ fn members_that_are_asked_for_join_one_by_one() {
     let mut observed = with_replication(&four);
     peer(&mut observed, "n3", |peer| peer.voter = false);
     let learning = plan(&five, &observed);
-    assert_eq!(learning.member_step, None);
+    assert_eq!(learning.member_step(), None);
     assert_eq!(
         learning.objects.stateful_sets[1]
             .spec
@@ -686,7 +695,7 @@ fn members_that_are_asked_for_join_one_by_one() {
 fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let (three, five) = (dledger(3), dledger(5));
     let observed = with_replication(&five);
-    let step = plan(&three, &observed).member_step.unwrap();
+    let step = plan(&three, &observed).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
         MembershipChange::Remove {
@@ -700,7 +709,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
             member.leads = member.id == "n4";
         }
     }
-    let step = plan(&three, &leads).member_step.unwrap();
+    let step = plan(&three, &leads).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
         MembershipChange::Transfer {
@@ -717,7 +726,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
         }
     }
     let next = plan(&three, &gone);
-    assert_eq!(next.member_step, None);
+    assert_eq!(next.member_step(), None);
     assert_eq!(
         next.objects.stateful_sets[1]
             .spec
@@ -728,13 +737,13 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     );
     gone.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(4);
     let waits = plan(&three, &gone);
-    assert_eq!(waits.member_step, None);
+    assert_eq!(waits.member_step(), None);
     assert_eq!(
         waits.waiting.as_deref(),
         Some("demo-broker-0-4 is being removed")
     );
     gone.pods.retain(|pod| pod.name != "demo-broker-0-4");
-    let step = plan(&three, &gone).member_step.unwrap();
+    let step = plan(&three, &gone).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
         MembershipChange::Remove {
@@ -745,7 +754,7 @@ fn members_that_are_not_asked_for_go_from_the_top_leader_or_not() {
     let mut stray = with_replication(&five);
     stray.pods.retain(|pod| pod.name != "demo-broker-0-4");
     stray.stateful_sets[1].spec.as_mut().unwrap().replicas = Some(4);
-    let step = plan(&three, &stray).member_step.unwrap();
+    let step = plan(&three, &stray).member_step().cloned().unwrap();
     assert_eq!(
         step.change,
         MembershipChange::Remove {
@@ -825,7 +834,7 @@ fn multi_file(cluster: &ValidatedCluster) -> String {
 /// The order in which brokers restart, if every restarted one is healthy again at once.
 fn brokers_restarted(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> Vec<String> {
     let mut order = Vec::new();
-    while let Some(restart) = plan(cluster, observed).restart {
+    while let Some(restart) = plan(cluster, observed).restarts().first().cloned() {
         pod(observed, &restart.pod).revision = Some("r2".to_owned());
         order.push(restart.pod);
     }
@@ -845,7 +854,12 @@ fn a_ready_pod_that_misses_a_question_is_restarted_only_in_its_turn() {
         let cluster = cluster(spec);
         let mut all_answer = with_replication(&cluster);
         new_image(&mut all_answer);
-        let first = plan(&cluster, &all_answer).restart.unwrap().pod;
+        let first = plan(&cluster, &all_answer)
+            .restarts()
+            .first()
+            .cloned()
+            .unwrap()
+            .pod;
         for wanted in desired_pods(&cluster) {
             let mut observed = all_answer.clone();
             pod(&mut observed, &wanted.pod).server = None;

@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::api::{ConsoleStatus, RocketClusterStatus, WaitStatus};
 use crate::build::console::addresses;
-use crate::build::names;
+use crate::names;
 use crate::plan::ObservedCluster;
 use crate::validate::ValidatedCluster;
 

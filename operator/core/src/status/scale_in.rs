@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::{DEADLINE_EXCEEDED, LONG_WAIT_SECONDS, list};
 use crate::api::{RocketClusterStatus, ScaleInStatus, ScaleInStep};
 use crate::plan::ReconcilePlan;
-use crate::plan::scaling::{BrokerBacklog, ScaleInProgress};
+use crate::plan::scaling::{BlockingBacklog, ScaleInProgress};
 
 /// Reason of `Progressing`.
 pub(super) const SCALING_IN: &str = "ScalingIn";
@@ -24,7 +24,7 @@ pub(super) fn scale_in_status(
     now: &Time,
 ) -> Option<ScaleInStatus> {
     let scale_in = plan.scaling.scale_in.as_ref()?;
-    let messages = scale_in.left.as_ref().map(BrokerBacklog::messages);
+    let messages = scale_in.left.as_ref().map(BlockingBacklog::messages);
     let before = previous.and_then(|status| status.scale_in.as_ref());
     let stands_still = before.filter(|before| {
         let is_less = matches!((messages, before.messages), (Some(now), Some(then)) if now < then);
@@ -47,7 +47,10 @@ pub(super) fn degraded_reason(
 ) -> Option<(&'static str, String)> {
     let (scale_in, row) = (plan.scaling.scale_in.as_ref()?, row?);
     let lasts = now.0.as_second() - row.progressed.0.as_second();
-    let is_stuck = scale_in.left.as_ref().is_some_and(BrokerBacklog::is_stuck);
+    let is_stuck = scale_in
+        .left
+        .as_ref()
+        .is_some_and(BlockingBacklog::is_stuck);
     if is_stuck && lasts >= BLOCKED_AFTER_SECONDS {
         return Some((BLOCKED, format!("{}: {REMEDY}", row.message)));
     }
@@ -92,32 +95,33 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
     }
 }
 
-fn reasons(left: &BrokerBacklog) -> Vec<String> {
+fn reasons(left: &BlockingBacklog) -> Vec<String> {
     let mut reasons = Vec::new();
-    for group in left.groups.iter().filter(|group| !group.online) {
+    for group in left.0.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
             "consumer group {} is offline and has {} messages to read",
-            group.name, group.messages
+            group.group, group.messages
         ));
     }
-    for (topic, messages) in &left.topics {
+    for (topic, messages) in &left.0.topics {
         reasons.push(format!(
             "no consumer group reads the {messages} messages of topic {topic}"
         ));
     }
     let online: Vec<String> = left
+        .0
         .groups
         .iter()
         .filter(|group| group.online)
-        .map(|group| group.name.clone())
+        .map(|group| group.group.clone())
         .collect();
     if !online.is_empty() {
         reasons.push(format!("consumers are reading ({})", list(&online)));
     }
-    if left.delayed > 0 {
+    if left.0.delayed > 0 {
         reasons.push("delayed messages are not due yet".to_owned());
     }
-    if left.half > 0 {
+    if left.0.half > 0 {
         reasons.push("transactions are open".to_owned());
     }
     if !left.is_quiet() {

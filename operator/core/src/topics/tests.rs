@@ -1,3 +1,6 @@
+use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use serde_json::{Value, json};
+
 use super::*;
 
 fn topic(object: &str, second: u32, spec: Value) -> DesiredMetadata {
@@ -21,7 +24,12 @@ fn broker(name: &str, topics: Value) -> BrokerGroupMetadata {
         .unwrap()
         .clone()
         .into_iter()
-        .map(|(name, row)| (name, fields(row)))
+        .map(|(name, row)| {
+            (
+                name,
+                MetadataEntry::Topic(serde_json::from_value(row).unwrap()),
+            )
+        })
         .collect();
     BrokerGroupMetadata::new(name, Ok(table))
 }
@@ -64,11 +72,17 @@ fn says(
 /// The changes as `broker name: field=value`, only with the fields that differ.
 fn changes(plan: &MetadataPlan) -> Vec<String> {
     let describe = |change: &MetadataChange| {
-        let differs = |(field, value): &(&String, &Value)| {
-            change.before.as_ref().and_then(|b| b.get(*field)) != Some(*value)
+        let json = |entry: &MetadataEntry| match entry {
+            MetadataEntry::Topic(topic) => json!(topic),
+            MetadataEntry::ConsumerGroup(group) => json!(group),
+            MetadataEntry::User(user) => json!(user.info),
         };
-        let fields: Vec<String> = change
-            .after
+        let new = || json!(TopicConfig::new(&change.name, 0, 6));
+        let before = change.before.as_ref().map_or_else(new, json);
+        let differs = |(field, value): &(&String, &Value)| before[*field] != **value;
+        let fields: Vec<String> = json(&change.after)
+            .as_object()
+            .unwrap()
             .iter()
             .filter(differs)
             .map(|(f, v)| format!("{f}={v}"))
@@ -133,7 +147,9 @@ fn queues_are_taken_away_only_when_nobody_can_miss_them() {
     assert!(shrinking(&orders, broker.table.as_ref().unwrap()).is_empty());
     assert_eq!(now(&broker), ["broker-0 orders: writeQueueNums=2"]);
     let table = broker.table.as_mut().unwrap();
-    table.get_mut("orders").unwrap()["writeQueueNums"] = json!(2);
+    if let Some(MetadataEntry::Topic(topic)) = table.get_mut("orders") {
+        topic.write_queue_nums = 2;
+    }
     assert_eq!(shrinking(&orders, table), ["orders"]);
     for (in_use, expected) in [
         (8, vec![]),
@@ -344,10 +360,9 @@ fn consumer_groups_have_the_names_of_the_protocol() {
         "spec": {"cluster": "demo", "group": "Billing_1", "enabled": false, "maxRetries": 3},
     }))
     .unwrap();
-    let brokers = [broker(
-        "broker-0",
-        json!({"Billing_1": {"retryMaxTimes": 16, "consumeEnable": true, "brokerId": 0}}),
-    )];
+    let existing = MetadataEntry::ConsumerGroup(SubscriptionGroupConfig::new("Billing_1"));
+    let table = [("Billing_1".to_owned(), existing)].into();
+    let brokers = [BrokerGroupMetadata::new("broker-0", Ok(table))];
     let plan = plan(
         MetadataKind::ConsumerGroup,
         &[group.declaration()],

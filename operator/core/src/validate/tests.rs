@@ -168,7 +168,7 @@ fn names_must_leave_room_for_derived_names() {
         (cel(&fits), problems(&fits)),
         (String::new(), String::new())
     );
-    let group = crate::build::names::broker_group(&longest, MAX_GROUPS - 1);
+    let group = crate::names::broker_group(&longest, MAX_GROUPS - 1);
     assert!(group.len() <= 52, "{group}");
     for name in [
         "a".repeat(MAX_NAME_LENGTH + 1),

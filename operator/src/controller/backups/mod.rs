@@ -14,13 +14,13 @@ use kube::{Api, ResourceExt};
 use operator_core::api::{BackupPhase, RocketBackup, RocketBackupStatus, RocketCluster};
 use operator_core::backups::{self, BackupProgress, BackupTarget};
 use operator_core::build::BACKUP_PORT;
-use operator_core::status::host_port;
+use operator_core::ports::host_port;
+use operator_executor::backup_agent::{BackupAgentClient, BackupRequest};
 use tokio_util::sync::CancellationToken;
 
 use super::status::{now, patch};
 use super::{DEBOUNCE, new_controller, retry, run_per_namespace};
-use crate::backup_agent::{BackupAgentClient, BackupRequest};
-use crate::context::ReconcileContext;
+use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// Time until the next request while a backup is being made.
@@ -185,7 +185,7 @@ async fn request_backup(
         .agents
         .request_backup(&host_port(&ip, BACKUP_PORT), &wish)
         .await;
-    Ok(response.unwrap_or_else(|why| BackupProgress::Waits(Some(why))))
+    Ok(response.unwrap_or_else(|why| BackupProgress::Waits(Some(why.to_string()))))
 }
 
 /// Deletes the object when the brokers no longer keep its data.

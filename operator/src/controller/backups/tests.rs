@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
+use operator_executor::backup_agent::BackupAgentError;
 use serde_json::{Value, json};
 
 use super::*;
@@ -17,26 +18,27 @@ struct FakeBackupAgents {
     done: Mutex<Vec<String>>,
 }
 
+#[async_trait]
 impl BackupAgentClient for FakeBackupAgents {
-    fn request_backup<'a>(
-        &'a self,
-        agent: &'a str,
-        wish: &'a BackupRequest,
-    ) -> BoxFuture<'a, Result<BackupProgress, String>> {
+    async fn request_backup(
+        &self,
+        agent: &str,
+        wish: &BackupRequest,
+    ) -> Result<BackupProgress, BackupAgentError> {
         let mut asked = self.asked.lock().unwrap();
         asked
             .entry(agent.to_owned())
             .or_default()
             .push(wish.clone());
         let is_done = self.done.lock().unwrap().iter().any(|one| one == agent);
-        Box::pin(future::ready(Ok(if is_done {
+        Ok(if is_done {
             BackupProgress::Done {
                 time: 1_000,
                 bytes: 1 << 20,
             }
         } else {
             BackupProgress::Waits(None)
-        })))
+        })
     }
 }
 

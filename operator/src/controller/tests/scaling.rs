@@ -1,8 +1,7 @@
 //! Broker groups come and go.
 
-use operator_core::plan::scaling::{
-    BrokerBacklog, BrokerInventory, ConsumerGroupBacklog, TopicSummary,
-};
+use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
+use protocol::body::{UnreadByGroup, UnreadMessages};
 
 use super::*;
 
@@ -35,13 +34,13 @@ fn topics(fake: &FakeKube, group: i32) -> Vec<String> {
 }
 
 fn unread(fake: &FakeKube, group: i32, consumers: &str, messages: i64, online: bool) {
-    let unread = BrokerBacklog {
-        groups: vec![ConsumerGroupBacklog {
-            name: consumers.to_owned(),
+    let unread = UnreadMessages {
+        groups: vec![UnreadByGroup {
+            group: consumers.to_owned(),
             messages,
             online,
         }],
-        ..BrokerBacklog::default()
+        ..UnreadMessages::default()
     };
     let set = format!("demo-broker-{group}");
     fake.state().stores.unread.insert(set, unread);

@@ -77,7 +77,10 @@ async fn reference_cluster(spec: Value) -> ReferenceCluster {
 
 /// One topic that all groups have, and one that only two neighbours have.
 fn topics() -> BTreeMap<String, BrokerInventory> {
-    let topic = || TopicSummary::new(4, false, &BTreeMap::new());
+    let topic = || TopicSummary {
+        write_queues: 4,
+        ordered: false,
+    };
     (0..LARGE)
         .map(|group| {
             let mut own = BrokerInventory::default();

@@ -6,7 +6,6 @@
 //! brokers → plan → note what is to be deleted with its object → change and delete → status. As in
 //! the other controller, a reconcile uses nothing that an earlier one remembered.
 
-mod brokers;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,25 +26,26 @@ use operator_core::api::{
     MetadataResourceStatus, ReplicaRole, RocketCluster, RocketClusterStatus, RocketConsumerGroup,
     RocketTopic, RocketUser,
 };
-use operator_core::build::{LABEL_CLUSTER, names};
+use operator_core::build::LABEL_CLUSTER;
+use operator_core::names;
 use operator_core::status::STALLED;
 use operator_core::topics::{
-    self, BlockedReason, BrokerGroupMetadata, ChangeFailure, ChangeFailures, DesiredMetadata,
-    MetadataChange, MetadataDeletion, MetadataKind, MetadataResource,
+    self, BlockedReason, BrokerGroupMetadata, DesiredMetadata, MetadataDeletion, MetadataKind,
+    MetadataResource,
 };
+use operator_executor::metadata::{MetadataAdmin, apply_changes, read_group};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-pub use self::brokers::{MetadataAdmin, RemotingMetadataAdmin};
 pub(crate) use self::users::UserSecretCache;
 use super::status::{now, patch};
 use super::{
     DEBOUNCE, GuardedCluster, REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL, api,
     new_controller, reference, retry, run_per_namespace,
 };
-use crate::context::{FIELD_MANAGER, ReconcileContext};
+use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
 /// Time until the next reconcile of a cluster without topics and groups. A new object causes one at
@@ -416,7 +416,7 @@ async fn reconcile_kind<K: KubeMetadataResource>(
     let names: BTreeSet<String> = names.union(&noted).cloned().collect();
     let read = masters
         .iter()
-        .map(|(name, master)| read(shared, kind, name, master, declared, &names));
+        .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, &names));
     let mut brokers: Vec<BrokerGroupMetadata> = future::join_all(read).await;
     let leaving = status.scale_in.as_ref().map(|row| &row.group);
     for broker in &mut brokers {
@@ -434,21 +434,7 @@ async fn reconcile_kind<K: KubeMetadataResource>(
     notes.set(kind, plan.notes.clone());
     notes.write(context, cluster).await?;
 
-    let mut failures = ChangeFailures::new();
-    let by_broker = masters.iter().filter_map(|(name, master)| {
-        let (name, master) = (*name, *master.as_ref().ok()?);
-        let own = plan.changes.iter().filter(move |c| c.broker == name);
-        Some(apply_changes(
-            shared,
-            kind,
-            &namespace,
-            master,
-            own.collect(),
-        ))
-    });
-    for failed in future::join_all(by_broker).await {
-        failures.extend(failed);
-    }
+    let failures = apply_changes(&*shared.brokers, kind, &namespace, &masters, &plan.changes).await;
     let mut settled = failures.is_empty();
 
     for deletion in deletions {
@@ -456,7 +442,7 @@ async fn reconcile_kind<K: KubeMetadataResource>(
             Ok(()) => notes.remove(kind, &deletion.name),
             Err(why) => {
                 settled = false;
-                tracing::info!(namespace, name = deletion.name, why, "not deleted yet");
+                tracing::info!(namespace, name = deletion.name, %why, "not deleted yet");
             }
         }
     }
@@ -473,73 +459,6 @@ async fn reconcile_kind<K: KubeMetadataResource>(
     Ok(settled)
 }
 
-async fn read(
-    shared: &MetadataContext,
-    kind: MetadataKind,
-    name: &str,
-    master: &Result<&str, String>,
-    declared: &[DesiredMetadata],
-    names: &BTreeSet<String>,
-) -> BrokerGroupMetadata {
-    let table = match master {
-        Ok(address) => shared
-            .brokers
-            .table(address, kind, names)
-            .await
-            .map_err(|error| format!("{name} did not answer: {error}")),
-        Err(why) => Err(why.clone()),
-    };
-    let mut in_use = BTreeMap::new();
-    if let (MetadataKind::Topic, Ok(address), Ok(table)) = (kind, master, &table) {
-        for topic in topics::shrinking(declared, table) {
-            // Without a response, the queues stay.
-            if let Ok(queues) = shared.brokers.queues_in_use(address, &topic).await {
-                in_use.insert(topic, queues);
-            }
-        }
-    }
-    BrokerGroupMetadata {
-        in_use,
-        ..BrokerGroupMetadata::new(name, table)
-    }
-}
-
-/// Makes the changes of one broker one after the other. After a failure of the connection, the rest
-/// would fail as well.
-async fn apply_changes(
-    shared: &MetadataContext,
-    kind: MetadataKind,
-    namespace: &str,
-    broker: &str,
-    changes: Vec<&MetadataChange>,
-) -> ChangeFailures {
-    let mut failures = ChangeFailures::new();
-    let mut gone: Option<ChangeFailure> = None;
-    for change in changes {
-        let result = match &gone {
-            Some(failure) => Err(failure.clone()),
-            None => shared.brokers.change(broker, kind, change).await,
-        };
-        match result {
-            Ok(()) => tracing::info!(
-                namespace,
-                broker = change.broker,
-                kind = kind.noun(),
-                name = change.name,
-                new = change.before.is_none(),
-                "changed"
-            ),
-            Err(failure) => {
-                if !failure.refused {
-                    gone = Some(failure.clone());
-                }
-                failures.insert((change.broker.clone(), change.name.clone()), failure);
-            }
-        }
-    }
-    failures
-}
-
 /// Deletes what lost its object: in the brokers first, because a broker that still has a topic
 /// registers it again.
 async fn delete(
@@ -548,7 +467,7 @@ async fn delete(
     kind: MetadataKind,
     deletion: &MetadataDeletion,
     masters: &BTreeMap<&str, Result<&str, String>>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let name = &deletion.name;
     for broker in &deletion.brokers {
         if let Some(Ok(address)) = masters.get(broker.as_str()) {
@@ -556,7 +475,7 @@ async fn delete(
         }
     }
     if !deletion.everywhere {
-        return Err("not every broker group has a master that answers".to_owned());
+        anyhow::bail!("not every broker group has a master that answers");
     }
     let servers = cluster
         .status

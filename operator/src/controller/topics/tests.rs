@@ -3,8 +3,10 @@
 
 use std::sync::Mutex;
 
-use futures::future::BoxFuture;
-use operator_core::topics::MetadataTable;
+use async_trait::async_trait;
+use operator_core::topics::{ChangeFailure, MetadataChange, MetadataEntry, MetadataTable};
+use operator_executor::RequestError;
+use protocol::body::TopicConfig;
 use remoting::RemotingClient;
 use serde_json::Value;
 
@@ -50,31 +52,31 @@ impl FakeMetadataAdmin {
             .map(|(name, row)| {
                 format!(
                     "{name}={}",
-                    row.get("writeQueueNums").unwrap_or(&Value::Null)
+                    json!(row.as_topic().map(|topic| topic.write_queue_nums))
                 )
             })
             .collect()
     }
 
     fn set(&self, broker: &str, topic: &str, queues: i32) {
-        let row = json!({"readQueueNums": queues, "writeQueueNums": queues, "perm": 6});
-        let row = row.as_object().unwrap().clone();
+        let row = MetadataEntry::Topic(TopicConfig::new(topic, queues, 6));
         self.answer(broker, |table| table.insert(topic.to_owned(), row))
             .unwrap();
     }
 }
 
+#[async_trait]
 impl MetadataAdmin for FakeMetadataAdmin {
     fn with_client(&self, _: &RemotingClient) -> Arc<dyn MetadataAdmin> {
         Arc::new(self.clone())
     }
 
-    fn table<'a>(
-        &'a self,
-        broker: &'a str,
+    async fn table(
+        &self,
+        broker: &str,
         _: MetadataKind,
-        names: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<MetadataTable, String>> {
+        names: &BTreeSet<String>,
+    ) -> Result<MetadataTable, RequestError> {
         let all = self.answer(broker, |table| {
             table
                 .iter()
@@ -82,19 +84,14 @@ impl MetadataAdmin for FakeMetadataAdmin {
                 .map(|(name, row)| (name.clone(), row.clone()))
                 .collect()
         });
-        Box::pin(future::ready(all))
+        all.map_err(RequestError::Refused)
     }
 
-    fn queues_in_use<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<i32, String>> {
-        Box::pin(future::ready(Ok(0)))
+    async fn queues_in_use(&self, _: &str, _: &str) -> Result<i32, RequestError> {
+        Ok(0)
     }
 
-    fn change<'a>(
-        &'a self,
-        broker: &'a str,
-        _: MetadataKind,
-        change: &'a MetadataChange,
-    ) -> BoxFuture<'a, Result<(), ChangeFailure>> {
+    async fn change(&self, broker: &str, change: &MetadataChange) -> Result<(), ChangeFailure> {
         self.record_write(format!("{} {}", change.broker, change.name));
         let done = self.answer(broker, |table| {
             table.insert(change.name.clone(), change.after.clone());
@@ -103,30 +100,25 @@ impl MetadataAdmin for FakeMetadataAdmin {
             refused: false,
             why,
         };
-        Box::pin(future::ready(done.map_err(failed)))
+        done.map_err(failed)
     }
 
-    fn delete<'a>(
-        &'a self,
-        broker: &'a str,
-        _: MetadataKind,
-        name: &'a str,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    async fn delete(&self, broker: &str, _: MetadataKind, name: &str) -> Result<(), RequestError> {
         self.record_write(format!("{broker} without {name}"));
         let done = self.answer(broker, |table| {
             table.remove(name);
         });
-        Box::pin(future::ready(done))
+        done.map_err(RequestError::Refused)
     }
 
-    fn delete_routes<'a>(
-        &'a self,
-        _: &'a str,
-        _: &'a str,
+    async fn delete_routes(
+        &self,
+        _: &str,
+        _: &str,
         _: MetadataKind,
-        _: &'a str,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(future::ready(Ok(())))
+        _: &str,
+    ) -> Result<(), RequestError> {
+        Ok(())
     }
 }
 
@@ -396,9 +388,12 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
     let password = read(secret)["password"].clone();
     let row = |broker: &str, name: &str| {
         let found = memory.answer(broker, |table| table.get(name).cloned());
-        found.unwrap().map(Value::Object)
+        let user = found.unwrap()?.as_user()?.clone();
+        let mut row = json!(user.info);
+        row["permissions"] = json!(user.permissions);
+        Some(row)
     };
-    let expected = json!({"password": password, "userType": "Normal", "userStatus": "enable", "permissions": [
+    let expected = json!({"username": "billing", "password": password, "userType": "Normal", "userStatus": "enable", "permissions": [
         {"resource": "Group:TOOLS_CONSUMER", "actions": ["Sub"], "decision": "Allow"},
         {"resource": "Group:billing", "actions": ["Sub", "Get"], "decision": "Allow"},
         {"resource": "Topic:orders", "actions": ["Pub", "Sub", "Get"], "decision": "Allow"},
@@ -421,8 +416,10 @@ async fn a_user_gets_a_secret_and_goes_with_its_object() {
 
     // Somebody gives the user more permissions.
     let more = |table: &mut MetadataTable| {
-        let row = table.get_mut("billing").unwrap();
-        row.insert("userType".to_owned(), json!("Super"));
+        let Some(MetadataEntry::User(user)) = table.get_mut("billing") else {
+            panic!("no user")
+        };
+        user.info.user_type = Some("Super".to_owned());
     };
     memory.answer("a", more).unwrap();
     reconcile_once(&fake, &shared).await.unwrap();
@@ -551,7 +548,8 @@ fn effective_password(fake: &FakeKube, memory: &FakeMetadataAdmin, secret: &str)
     let secret = fake.get("secrets", secret).expect("the Secret exists");
     let data = secrets::contents(&serde_json::from_value(secret).unwrap());
     for table in memory.tables.lock().unwrap().values() {
-        assert_eq!(table[&data["username"]]["password"], data["password"]);
+        let user = table[&data["username"]].as_user().unwrap();
+        assert_eq!(user.info.password.as_ref(), Some(&data["password"]));
     }
     data["password"].clone()
 }

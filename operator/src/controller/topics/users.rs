@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{Api, ResourceExt};
 use operator_core::api::{GROUP, RocketCluster, VERSION};
-use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY, names};
+use operator_core::build::{LABEL_CLUSTER, LABEL_MANAGED_BY, MANAGED_BY};
+use operator_core::names;
 use operator_core::security::{self, PASSWORD, SecretData, USERNAME};
 use operator_core::topics::{DesiredMetadata, MetadataKind, initial_user};
 use tokio::time::Instant;
@@ -166,17 +167,18 @@ async fn password(
     let mut failed = None;
     for master in masters(&status).into_values() {
         let table = match master {
-            Ok(address) => {
-                shared
-                    .brokers
-                    .table(address, MetadataKind::User, &names)
-                    .await
-            }
+            Ok(address) => shared
+                .brokers
+                .table(address, MetadataKind::User, &names)
+                .await
+                .map_err(|error| error.to_string()),
             Err(why) => Err(why),
         };
         match table {
             Ok(rows) => {
-                let row = rows.get(user).and_then(|row| row.get(PASSWORD)?.as_str());
+                let row = rows
+                    .get(user)
+                    .and_then(|row| row.as_user()?.info.password.as_deref());
                 if let Some(password) = row {
                     return Ok(Some(password.to_owned()));
                 }

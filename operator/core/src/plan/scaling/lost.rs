@@ -8,7 +8,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::build::{ClusterObjects, LABEL_GROUP, names};
+use crate::build::{ClusterObjects, LABEL_GROUP};
+use crate::names;
 use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
 use crate::validate::ValidatedCluster;
 

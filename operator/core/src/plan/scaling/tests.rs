@@ -1,5 +1,6 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::jiff::SignedDuration;
+use protocol::body::{UnreadByGroup, UnreadMessages};
 use serde_json::{Value, json};
 
 use super::*;
@@ -130,35 +131,35 @@ fn a_closed_group_goes_when_everything_is_read() {
     let all: [&[&str]; 3] = [&["a:4"], &["a:4"], &["a:4"]];
     let mut seen = observed(&three, &all);
     note(&mut seen, 2, GroupCloseReason::Leaving);
-    let quiet = BrokerBacklog {
+    let quiet = UnreadMessages {
         quiet_ms: QUIET_MS,
-        ..BrokerBacklog::default()
+        ..UnreadMessages::default()
     };
-    let of_group = |name: &str, online: bool| BrokerBacklog {
-        groups: vec![ConsumerGroupBacklog {
-            name: name.to_owned(),
+    let of_group = |name: &str, online: bool| UnreadMessages {
+        groups: vec![UnreadByGroup {
+            group: name.to_owned(),
             messages: 7,
             online,
         }],
         ..quiet.clone()
     };
-    let of_topic = |name: &str| BrokerBacklog {
+    let of_topic = |name: &str| UnreadMessages {
         topics: BTreeMap::from([(name.to_owned(), 3)]),
         ..quiet.clone()
     };
     for (unread, goes, goes_if_ignored, is_stuck) in [
         (quiet.clone(), true, true, false),
         (
-            BrokerBacklog {
+            UnreadMessages {
                 quiet_ms: QUIET_MS - 1,
-                ..BrokerBacklog::default()
+                ..UnreadMessages::default()
             },
             false,
             false,
             false,
         ),
         (
-            BrokerBacklog {
+            UnreadMessages {
                 delayed: 1,
                 ..quiet.clone()
             },
@@ -167,7 +168,7 @@ fn a_closed_group_goes_when_everything_is_read() {
             false,
         ),
         (
-            BrokerBacklog {
+            UnreadMessages {
                 half: 1,
                 ..quiet.clone()
             },
@@ -195,7 +196,11 @@ fn a_closed_group_goes_when_everything_is_read() {
                 expected
             );
         }
-        assert_eq!(unread.is_stuck(), is_stuck, "{unread:?}");
+        assert_eq!(
+            BlockingBacklog(unread.clone()).is_stuck(),
+            is_stuck,
+            "{unread:?}"
+        );
     }
     // It also stays while a broker of it still takes messages,
     server(&mut seen, 2).unread = Some(quiet.clone());

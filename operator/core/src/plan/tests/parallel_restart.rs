@@ -1,5 +1,8 @@
 //! Large clusters restart brokers of several groups together.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use super::*;
 use crate::plan::scaling::{BrokerInventory, TopicSummary};
 
@@ -20,7 +23,10 @@ fn outdated_fleet(
                 .map(|(name, _)| {
                     (
                         (*name).to_owned(),
-                        TopicSummary::new(4, false, &BTreeMap::new()),
+                        TopicSummary {
+                            write_queues: 4,
+                            ordered: false,
+                        },
                     )
                 })
                 .collect(),
@@ -42,7 +48,7 @@ fn rounds(cluster: &ValidatedCluster, observed: &mut ObservedCluster) -> Vec<Vec
     let mut rounds = Vec::new();
     loop {
         let plan = plan(cluster, observed);
-        let all = plan.restart.iter().chain(&plan.parallel_restarts);
+        let all = plan.restarts().iter();
         let pods: Vec<String> = all.map(|restart| restart.pod.clone()).collect();
         if pods.is_empty() {
             assert_eq!(plan.outdated, []);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use admin::AdminClient;
 use operator_core::plan::scaling::{BrokerInventory, TopicSummary};
-use protocol::body::{DataVersion, TopicConfig};
+use protocol::body::DataVersion;
 
 /// Limit of remembered inventories. When it is reached, all are forgotten and read once more.
 const MAX_CACHE_ENTRIES: usize = 1_000;
@@ -40,7 +40,9 @@ impl InventoryCache {
         if let Some(table) = topics {
             versions.0 = table.data_version;
             let rows = table.topic_config_table.into_iter();
-            inventory.topics = rows.map(|(name, config)| (name, topic(&config))).collect();
+            inventory.topics = rows
+                .map(|(name, config)| (name, TopicSummary::from(&config)))
+                .collect();
         }
         if let Some(table) = groups {
             versions.1 = table.data_version;
@@ -56,12 +58,10 @@ impl InventoryCache {
     }
 }
 
-fn topic(config: &TopicConfig) -> TopicSummary {
-    TopicSummary::new(config.writable_queues(), config.order, &config.attributes)
-}
-
 #[cfg(test)]
 mod tests {
+    use protocol::body::TopicConfig;
+
     use super::*;
 
     #[test]
@@ -71,10 +71,13 @@ mod tests {
             write_queues: 4,
             ordered: false,
         };
-        assert_eq!(topic(&fifo), plain);
+        assert_eq!(TopicSummary::from(&fifo), plain);
         let kind = ("message.type".to_owned(), "FIFO".to_owned());
         fifo.attributes.extend([kind]);
-        assert!(topic(&fifo).ordered);
-        assert_eq!(topic(&TopicConfig::new("t", 4, 4)).write_queues, 0);
+        assert!(TopicSummary::from(&fifo).ordered);
+        assert_eq!(
+            TopicSummary::from(&TopicConfig::new("t", 4, 4)).write_queues,
+            0
+        );
     }
 }

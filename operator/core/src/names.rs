@@ -1,5 +1,16 @@
 //! The names of all objects, derived from the cluster's name.
 
+/// Name of the sidecar.
+pub const BACKUP: &str = "backup";
+/// Name of the init container and of its volume.
+pub const RESTORE: &str = "restore";
+/// The volume with the certificates.
+pub(crate) const TLS_VOLUME: &str = "rocketmq-tls";
+/// The volume with a second CA, while a cluster moves from one to the other.
+pub(crate) const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
+/// The names of all volumes with certificates.
+pub const TLS_VOLUMES: [&str; 2] = [TLS_VOLUME, EXTRA_CA_VOLUME];
+
 /// Name of the client Service, StatefulSet, ConfigMap and PodDisruptionBudget of the name servers.
 pub fn name_server(cluster: &str) -> String {
     format!("{cluster}-namesrv")
@@ -95,7 +106,7 @@ pub fn internal_secret(cluster: &str, number: i32) -> String {
 }
 
 /// The number for which [`internal_secret`] has made this name.
-pub(super) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
+pub(crate) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
     match internal_secret.rsplit_once(INTERNAL)?.1 {
         "" => Some(1),
         number => number.strip_prefix('-')?.parse().ok(),

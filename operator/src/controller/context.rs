@@ -10,13 +10,13 @@ use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use operator_core::upgrade_queue::UpgradeQueueEntry;
 use operator_core::validate::OperatorDefaults;
+use operator_executor::ClusterAdmin;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::controller::secrets::ClientCache;
 use crate::controller::snapshot::PackedSnapshot;
 use crate::controller::snapshot_cache::SnapshotCache;
 use crate::controller::topics::UserSecretCache;
-use crate::inspect::ClusterAdmin;
 use crate::metrics::OperatorMetrics;
 
 /// The operator's name for the API server, as the owner of fields and the sender of events.

@@ -4,17 +4,15 @@
 //!
 //! Requests go to the IPs of the pods, so they work without DNS and Services.
 
-mod inventory;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin::{AdminClient, EXTERNAL_ADDRESSES};
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use futures::stream::{self, StreamExt};
 use operator_core::keys;
-use operator_core::plan::scaling::{BrokerBacklog, MetadataCopy};
+use operator_core::plan::scaling::MetadataCopy;
 use operator_core::plan::{
     MembershipChange, ObservedSlave, RaftMemberStatus, RaftPeerStatus, ReplicationStatus,
     ServerReport,
@@ -23,8 +21,9 @@ use protocol::body::{ClusterInfo, DLedgerState, DLedgerStatus, HARuntimeInfo};
 use protocol::constants::ORDER_TOPIC_CONFIG;
 use remoting::client::{ClientConfig, RemotingClient};
 
-use self::inventory::InventoryCache;
 use crate::backup_agent;
+use crate::error::RequestError;
+use crate::inventory::InventoryCache;
 
 /// The servers to ask.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,61 +73,62 @@ pub enum ReplicationQuery {
     Members,
 }
 
-/// Requests to servers; tests replace this trait. Errors are sentences.
+/// Requests to servers; tests replace this trait.
+#[async_trait]
 pub trait ClusterAdmin: Send + Sync + 'static {
     /// The same with another client, for servers that want a user or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
     /// The reports of all pods that answered.
-    fn inspect(&self, request: InspectRequest) -> BoxFuture<'_, BTreeMap<String, ServerReport>>;
+    async fn inspect(&self, request: InspectRequest) -> BTreeMap<String, ServerReport>;
 
     /// Sets keys in the running broker at `ip:port`: either all of them or none.
-    fn configure<'a>(
-        &'a self,
-        broker: &'a str,
-        changes: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    async fn configure(
+        &self,
+        broker: &str,
+        changes: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError>;
 
     /// Creates topics and consumer groups of one broker on another one. The addresses have the form
     /// `ip:port`.
-    fn copy_metadata<'a>(
-        &'a self,
-        from: &'a str,
-        to: &'a str,
-        tables: &'a MetadataCopy,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    async fn copy_metadata(
+        &self,
+        from: &str,
+        to: &str,
+        tables: &MetadataCopy,
+    ) -> Result<(), RequestError>;
 
     /// Sets the queues of order topics in all these name servers.
-    fn set_order_topics<'a>(
-        &'a self,
-        name_servers: &'a [String],
-        lists: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    async fn set_order_topics(
+        &self,
+        name_servers: &[String],
+        lists: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError>;
 
     /// Stores in the name server at `ip:port` the addresses for clients outside, by the brokers'
     /// own addresses.
-    fn publish_external_addresses<'a>(
-        &'a self,
-        name_server: &'a str,
-        addresses: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    async fn publish_external_addresses(
+        &self,
+        name_server: &str,
+        addresses: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError>;
 
     /// Asks the leader at `ip:port` to change the members of its group.
-    fn change_members<'a>(
-        &'a self,
-        leader: &'a str,
-        change: &'a MembershipChange,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    async fn change_members(
+        &self,
+        leader: &str,
+        change: &MembershipChange,
+    ) -> Result<(), RequestError>;
 }
 
 /// Limit for one request; a server that takes longer counts as not answering.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle connections are closed. Otherwise those to hundreds of clusters would need more memory than
 /// all the rest.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the operator's connections to servers.
-pub(crate) fn client_config() -> ClientConfig {
+pub fn client_config() -> ClientConfig {
     let mut config = ClientConfig {
         connect_timeout: TIMEOUT,
         ..ClientConfig::default()
@@ -170,8 +170,9 @@ impl RemotingAdmin {
             }
             let readers = self.admin.topic_consume_by_who(from, topic).await?;
             for group in &readers.group_list {
-                let noted = self.admin.update_consumer_offset(to, group, topic, 0, 0);
-                noted.await?;
+                self.admin
+                    .update_consumer_offset(to, group, topic, 0, 0)
+                    .await?;
             }
         }
         Ok(())
@@ -185,178 +186,150 @@ impl RemotingAdmin {
     }
 }
 
+#[async_trait]
 impl ClusterAdmin for RemotingAdmin {
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin> {
         Arc::new(Self::with(client.clone(), Arc::clone(&self.inventories)))
     }
 
-    fn inspect(&self, request: InspectRequest) -> BoxFuture<'_, BTreeMap<String, ServerReport>> {
-        Box::pin(async move {
-            let with_inventory = request.inventory;
-            let unread = request.unread.as_deref();
-            let asked = stream::iter(request.name_servers).map(|target| async move {
-                let mut report = self.name_server(&target).await;
-                if let Some((report, _)) = report.as_mut().filter(|_| with_inventory) {
-                    let lists = self
-                        .admin
-                        .kv_list_of(&target.address, ORDER_TOPIC_CONFIG)
-                        .await;
-                    report.order_topics = lists.unwrap_or_default();
+    async fn inspect(&self, request: InspectRequest) -> BTreeMap<String, ServerReport> {
+        let with_inventory = request.inventory;
+        let unread = request.unread.as_deref();
+        let asked = stream::iter(request.name_servers).map(|target| async move {
+            let mut report = self.name_server(&target).await;
+            if let Some((report, _)) = report.as_mut().filter(|_| with_inventory) {
+                let lists = self
+                    .admin
+                    .kv_list_of(&target.address, ORDER_TOPIC_CONFIG)
+                    .await;
+                report.order_topics = lists.unwrap_or_default();
+            }
+            if report.is_none() {
+                self.admin.client().disconnect(&target.address);
+            }
+            (target.pod, report)
+        });
+        let mut reports = BTreeMap::new();
+        let mut tables = Vec::new();
+        for (pod, response) in asked.buffer_unordered(IN_FLIGHT).collect::<Vec<_>>().await {
+            if let Some((report, table)) = response {
+                reports.insert(pod, report);
+                tables.push(table);
+            }
+        }
+        let tables = &tables;
+        let asked = stream::iter(request.brokers).map(|target| async move {
+            let mut report = self.broker(&target, tables).await;
+            if let Some(report) = report.as_mut().filter(|r| is_master(&r.replication)) {
+                if with_inventory {
+                    report.inventory = self.inventories.fetch(&self.admin, &target.address).await;
                 }
-                if report.is_none() {
-                    self.admin.client().disconnect(&target.address);
-                }
-                (target.pod, report)
-            });
-            let mut reports = BTreeMap::new();
-            let mut tables = Vec::new();
-            for (pod, response) in asked.buffer_unordered(IN_FLIGHT).collect::<Vec<_>>().await {
-                if let Some((report, table)) = response {
-                    reports.insert(pod, report);
-                    tables.push(table);
+                if unread == Some(target.broker_name.as_str()) {
+                    report.unread = self.admin.unread_messages(&target.address).await.ok();
                 }
             }
-            let tables = &tables;
-            let asked = stream::iter(request.brokers).map(|target| async move {
-                let mut report = self.broker(&target, tables).await;
-                if let Some(report) = report.as_mut().filter(|r| is_master(&r.replication)) {
-                    if with_inventory {
-                        report.inventory =
-                            self.inventories.fetch(&self.admin, &target.address).await;
-                    }
-                    if unread == Some(target.broker_name.as_str()) {
-                        let told = self.admin.unread_messages(&target.address).await;
-                        report.unread = told
-                            .ok()
-                            .and_then(|response| BrokerBacklog::read(&response));
-                    }
-                }
-                if report.is_none() {
-                    self.admin.client().disconnect(&target.address);
-                }
-                Some((target.pod, report?))
-            });
-            reports.extend(
-                asked
-                    .buffer_unordered(IN_FLIGHT)
-                    .filter_map(std::future::ready)
-                    .collect::<Vec<_>>()
-                    .await,
-            );
-            reports
-        })
-    }
-
-    fn configure<'a>(
-        &'a self,
-        broker: &'a str,
-        changes: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let told = self.admin.update_broker_config(broker, changes).await;
-            told.map(drop).map_err(error_message)
-        })
-    }
-
-    fn copy_metadata<'a>(
-        &'a self,
-        from: &'a str,
-        to: &'a str,
-        tables: &'a MetadataCopy,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            // A group takes messages as soon as it has the topics. Then clients need their users.
-            if self.admin.client().signs() {
-                let users = self.admin.copy_missing_users(from, to);
-                users.await.map_err(error_message)?;
+            if report.is_none() {
+                self.admin.client().disconnect(&target.address);
             }
-            let topics = self.admin.copy_topics(from, to, &tables.topics);
-            topics.await.map_err(error_message)?;
-            let groups = &tables.consumer_groups;
-            let groups = self.admin.copy_subscription_groups(from, to, groups);
-            groups.await.map_err(error_message)?;
-            let noted = self.register_consumer_groups(from, to, &tables.topics);
-            noted.await.map_err(error_message)
-        })
+            Some((target.pod, report?))
+        });
+        reports.extend(
+            asked
+                .buffer_unordered(IN_FLIGHT)
+                .filter_map(std::future::ready)
+                .collect::<Vec<_>>()
+                .await,
+        );
+        reports
     }
 
-    fn set_order_topics<'a>(
-        &'a self,
-        name_servers: &'a [String],
-        lists: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            for name_server in name_servers {
-                for (topic, list) in lists {
-                    let set = self
-                        .admin
-                        .put_kv_on(name_server, ORDER_TOPIC_CONFIG, topic, list);
-                    set.await.map_err(error_message)?;
-                }
-            }
-            Ok(())
-        })
+    async fn configure(
+        &self,
+        broker: &str,
+        changes: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
+        self.admin.update_broker_config(broker, changes).await?;
+        Ok(())
     }
 
-    fn publish_external_addresses<'a>(
-        &'a self,
-        name_server: &'a str,
-        addresses: &'a BTreeMap<String, String>,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
-            let known = admin.kv_list_of(name_server, space).await;
-            let known = known.map_err(error_message)?;
-            for (own, external) in addresses {
-                if known.get(own) != Some(external) {
-                    let put = admin.put_kv_on(name_server, space, own, external);
-                    put.await.map_err(error_message)?;
-                }
-            }
-            for own in known.keys().filter(|own| !addresses.contains_key(*own)) {
-                let deleted = admin.delete_kv_on(name_server, space, own);
-                deleted.await.map_err(error_message)?;
-            }
-            Ok(())
-        })
+    async fn copy_metadata(
+        &self,
+        from: &str,
+        to: &str,
+        tables: &MetadataCopy,
+    ) -> Result<(), RequestError> {
+        // A group takes messages as soon as it has the topics. Then clients need their users.
+        if self.admin.client().signs() {
+            self.admin.copy_missing_users(from, to).await?;
+        }
+        self.admin.copy_topics(from, to, &tables.topics).await?;
+        let groups = &tables.consumer_groups;
+        self.admin
+            .copy_subscription_groups(from, to, groups)
+            .await?;
+        self.register_consumer_groups(from, to, &tables.topics)
+            .await?;
+        Ok(())
     }
 
-    fn change_members<'a>(
-        &'a self,
-        leader: &'a str,
-        change: &'a MembershipChange,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let asked = match change {
-                MembershipChange::Transfer { to } => {
-                    let to = Some(to.as_str()).filter(|to| !to.is_empty());
-                    self.admin.dledger_transfer_leadership(leader, to).await
-                }
-                MembershipChange::Add { id, address } => {
-                    self.admin.dledger_add_member(leader, id, address).await
-                }
-                MembershipChange::Remove { id } => {
-                    self.admin.dledger_remove_member(leader, id).await
-                }
-            };
-            asked.map_err(error_message)
-        })
+    async fn set_order_topics(
+        &self,
+        name_servers: &[String],
+        lists: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
+        for name_server in name_servers {
+            for (topic, list) in lists {
+                self.admin
+                    .put_kv_on(name_server, ORDER_TOPIC_CONFIG, topic, list)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn publish_external_addresses(
+        &self,
+        name_server: &str,
+        addresses: &BTreeMap<String, String>,
+    ) -> Result<(), RequestError> {
+        let (admin, space) = (&self.admin, EXTERNAL_ADDRESSES);
+        let known = admin.kv_list_of(name_server, space).await?;
+        for (own, external) in addresses {
+            if known.get(own) != Some(external) {
+                admin.put_kv_on(name_server, space, own, external).await?;
+            }
+        }
+        for own in known.keys().filter(|own| !addresses.contains_key(*own)) {
+            admin.delete_kv_on(name_server, space, own).await?;
+        }
+        Ok(())
+    }
+
+    async fn change_members(
+        &self,
+        leader: &str,
+        change: &MembershipChange,
+    ) -> Result<(), RequestError> {
+        let asked = match change {
+            MembershipChange::Transfer { to } => {
+                let to = Some(to.as_str()).filter(|to| !to.is_empty());
+                self.admin.dledger_transfer_leadership(leader, to).await
+            }
+            MembershipChange::Add { id, address } => {
+                self.admin.dledger_add_member(leader, id, address).await
+            }
+            MembershipChange::Remove { id } => self.admin.dledger_remove_member(leader, id).await,
+        };
+        Ok(asked?)
     }
 }
 
-pub(crate) fn is_master(replication: &ReplicationStatus) -> bool {
+/// Whether the broker accepts sends.
+pub fn is_master(replication: &ReplicationStatus) -> bool {
     match replication {
         ReplicationStatus::Master { .. } => true,
         ReplicationStatus::Member(member) => member.leads,
         ReplicationStatus::Slave { .. } | ReplicationStatus::Unknown => false,
-    }
-}
-
-/// The server's message, or why there was no response.
-fn error_message(error: admin::AdminError) -> String {
-    match error {
-        admin::AdminError::Refused { remark, .. } if !remark.is_empty() => remark,
-        other => other.to_string(),
     }
 }
 

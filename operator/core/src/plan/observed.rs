@@ -1,0 +1,246 @@
+//! The input of a plan: the objects and pods of a cluster, and the reports of its servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::jiff::Timestamp;
+use protocol::body::UnreadMessages;
+
+use super::group::MAX_LAG_BYTES;
+use super::hibernate;
+use super::scaling::BrokerInventory;
+use crate::build::{ClusterComponent, LABEL_COMPONENT, LABEL_GROUP};
+use crate::names;
+use crate::validate::{PasswordRotation, TlsSettings};
+
+/// What the operator has observed of a cluster.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedCluster {
+    /// When it was observed.
+    pub now: Timestamp,
+    /// Addresses for clients outside of the Kubernetes cluster.
+    pub external: ExternalAddresses,
+    /// StatefulSets of this cluster, including those that are no longer wanted.
+    pub stateful_sets: Vec<StatefulSet>,
+    pub pods: Vec<ObservedPod>,
+    /// The console, if its Deployment exists.
+    pub console: Option<ObservedConsole>,
+    /// ClusterIP of the name servers' client Service.
+    pub name_server_ip: Option<String>,
+    /// ClusterIP of each broker's Service, by pod.
+    pub broker_ips: BTreeMap<String, String>,
+    /// Keys that were set in running brokers, by StatefulSet, as stored in its ConfigMap.
+    pub dynamic_keys: BTreeMap<String, BTreeSet<String>>,
+    /// The configuration files in each ConfigMap.
+    pub config_files: BTreeMap<String, BTreeMap<String, String>>,
+    /// It is the cluster's turn to take over what this version of the operator changes.
+    pub takes_update: bool,
+    /// A rolling restart goes on, as the status says.
+    pub rolls: bool,
+    /// The last event of Kubernetes about a pod that is not created or does not start, by pod.
+    pub events: BTreeMap<String, String>,
+}
+
+impl ObservedCluster {
+    pub fn pod(&self, name: &str) -> Option<&ObservedPod> {
+        self.pods.iter().find(|pod| pod.name == name)
+    }
+
+    pub(super) fn stateful_set(&self, name: &str) -> Option<&StatefulSet> {
+        self.stateful_sets
+            .iter()
+            .find(|set| set.metadata.name.as_deref() == Some(name))
+    }
+
+    /// The number of pods that a StatefulSet currently asks for, or will ask for when its cluster
+    /// wakes up.
+    pub(super) fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
+        hibernate::size(self.stateful_set(stateful_set)?)
+    }
+
+    /// Numbers of the broker groups that exist. A StatefulSet that is being made again is missing
+    /// for a moment, while its pods run.
+    pub fn groups(&self) -> impl Iterator<Item = i32> {
+        let of_sets = self.stateful_sets.iter().filter_map(|set| {
+            let labels = set.metadata.labels.as_ref()?;
+            (labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str())
+                .then(|| labels.get(LABEL_GROUP)?.parse().ok())
+                .flatten()
+        });
+        let pods = self.pods.iter().filter(|pod| !pod.terminating);
+        let of_pods = pods.filter_map(|pod| names::group_of(&pod.name));
+        let all: BTreeSet<i32> = of_sets.chain(of_pods).collect();
+        all.into_iter()
+    }
+}
+
+/// What Kubernetes reports about the console.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObservedConsole {
+    /// One of its pods can be reached.
+    pub available: bool,
+    /// Why its newest pod is not created or does not run.
+    pub trouble: Option<String>,
+}
+
+/// A pod, with the report of the process in it if it answered.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedPod {
+    pub name: String,
+    pub uid: String,
+    pub ip: Option<String>,
+    /// Its remoting port, if that is not the standard one: local pods may share an IP.
+    pub port: Option<i32>,
+    /// The node on which it runs.
+    pub node: Option<String>,
+    /// IP of its node.
+    pub node_ip: Option<String>,
+    /// Revision of the pod template from which it was created.
+    pub revision: Option<String>,
+    pub ready: bool,
+    pub terminating: bool,
+    /// Why it does not run: for example an image that cannot be pulled, no suitable node, or a
+    /// container that crashes.
+    pub trouble: Option<String>,
+    /// A user wants this pod to be restarted.
+    pub restart: Option<RestartRequest>,
+    /// Rolling restarts do not wait for this pod.
+    pub ignored: bool,
+    /// A user wants this broker to get an empty volume and to copy everything again.
+    pub rebuild: bool,
+    /// The certificates that it was made with.
+    pub tls: Option<TlsSettings>,
+    /// Whether its broker refuses requests without a user.
+    pub enforces_users: bool,
+    /// As whom its broker signs its requests.
+    pub signs: Option<PasswordRotation>,
+    /// The report of its process; `None` if it did not answer.
+    pub server: Option<ServerReport>,
+}
+
+/// How a user wants a pod to be restarted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestartRequest {
+    /// When the checks of a rolling restart allow it.
+    InTurn,
+    /// At once, without any check.
+    Now,
+}
+
+/// What a name server or broker reports about itself, and what the name servers report about the
+/// broker.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ServerReport {
+    /// Hash of the file with which it started.
+    pub config_hash: Option<String>,
+    pub version: Option<String>,
+    /// Whether every name server lists the broker with its address, and with the right id if the
+    /// ordinal determines the id.
+    pub registered: bool,
+    /// The broker id in the name servers.
+    pub broker_id: Option<i64>,
+    /// The reason that it gives for not being ready.
+    pub not_ready: Option<String>,
+    /// Why its store has not been backed up for too long.
+    pub not_saved: Option<String>,
+    /// The current values of its keys, by name.
+    pub values: BTreeMap<String, String>,
+    pub replication: ReplicationStatus,
+    /// On a master, if it was asked ([`super::scaling::required_reports`]).
+    pub inventory: Option<Arc<BrokerInventory>>,
+    /// On a master, if it was asked.
+    pub unread: Option<UnreadMessages>,
+    /// The order topics of a name server, if it was asked.
+    pub order_topics: BTreeMap<String, String>,
+}
+
+/// What a broker reports about its role and its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ReplicationStatus {
+    #[default]
+    Unknown,
+    /// It accepts sends.
+    Master {
+        /// The end of its log.
+        end: i64,
+        slaves: Vec<ObservedSlave>,
+    },
+    /// It follows a master.
+    Slave {
+        /// The end of its log.
+        end: i64,
+    },
+    /// It is a member of a dledger group.
+    Member(RaftMemberStatus),
+}
+
+/// A slave, as its master reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObservedSlave {
+    pub ip: String,
+    pub in_sync: bool,
+}
+
+/// What a member of a dledger group reports about the group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftMemberStatus {
+    /// `dLegerSelfId`.
+    pub id: String,
+    pub leads: bool,
+    pub term: i64,
+    pub commit_index: i64,
+    pub applied_index: i64,
+    pub commit_offset: i64,
+    pub peers: Vec<RaftPeerStatus>,
+}
+
+/// Another member of a dledger group, as the leader reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftPeerStatus {
+    pub id: String,
+    pub lag_bytes: i64,
+    pub voter: bool,
+    /// The leader got a message of it recently.
+    pub active: bool,
+    /// It may vote and acknowledge: it has everything that it ever acknowledged.
+    pub recovered: bool,
+}
+
+impl RaftPeerStatus {
+    pub(super) fn caught_up(&self) -> bool {
+        self.active && self.recovered && self.lag_bytes <= MAX_LAG_BYTES
+    }
+}
+
+/// What clients outside use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExternalAddresses {
+    /// `host:port` of each broker that has one, by pod.
+    pub brokers: BTreeMap<String, String>,
+    /// The same for clients that speak gRPC.
+    pub grpc: BTreeMap<String, String>,
+    /// `host:port;host:port` of the name servers.
+    pub name_servers: Option<String>,
+    /// What is still missing, as a sentence.
+    pub missing: Option<String>,
+}
+
+/// Limit of the brokers in [`ExternalAddresses::grpc_endpoints`].
+const MAX_GRPC_ENDPOINTS: usize = 6;
+
+impl ExternalAddresses {
+    /// The brokers that clients which speak gRPC ask first; these tell them the others. Java's
+    /// clients take several IPs, but only one name.
+    pub fn grpc_endpoints(&self) -> Option<String> {
+        let all = || self.grpc.values().map(String::as_str);
+        let ips = all().filter(|address| address.parse::<SocketAddr>().is_ok());
+        let ips: Vec<&str> = ips.take(MAX_GRPC_ENDPOINTS).collect();
+        if ips.is_empty() {
+            all().next().map(str::to_owned)
+        } else {
+            Some(ips.join(";"))
+        }
+    }
+}

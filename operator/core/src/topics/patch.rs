@@ -1,0 +1,177 @@
+//! Topics, consumer groups and users as brokers have them, and the fields that an object sets.
+
+use protocol::body::{PolicyEntryInfo, SubscriptionGroupConfig, TopicConfig, UserInfo};
+
+use crate::plan::scaling::MESSAGE_TYPE;
+
+const CLEANUP_POLICY: &str = "cleanup.policy";
+/// Topics without the attribute have this cleanup policy.
+pub(super) const DELETE: &str = "DELETE";
+/// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.
+const NEW_TOPIC_QUEUES: i32 = 8;
+
+/// A topic, consumer group or user in a broker.
+#[derive(Clone, Debug, PartialEq)]
+pub enum MetadataEntry {
+    Topic(TopicConfig),
+    ConsumerGroup(SubscriptionGroupConfig),
+    User(UserAccount),
+}
+
+impl MetadataEntry {
+    pub fn as_topic(&self) -> Option<&TopicConfig> {
+        match self {
+            Self::Topic(topic) => Some(topic),
+            _ => None,
+        }
+    }
+
+    pub fn as_user(&self) -> Option<&UserAccount> {
+        match self {
+            Self::User(user) => Some(user),
+            _ => None,
+        }
+    }
+}
+
+/// A user with its permissions.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct UserAccount {
+    pub info: UserInfo,
+    /// Ordered by resource.
+    pub permissions: Vec<PolicyEntryInfo>,
+    /// It also has permissions of the policy type `Default`, which no object can declare.
+    pub has_default_policy: bool,
+}
+
+/// The fields that an object sets. A field that is `None` stays as the broker has it.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum MetadataPatch {
+    Topic(TopicPatch),
+    ConsumerGroup(ConsumerGroupPatch),
+    User(UserPatch),
+}
+
+impl MetadataPatch {
+    /// What a broker should have. `in_use`: the queues of a topic up to the last with messages.
+    pub(super) fn apply(
+        &self,
+        name: &str,
+        before: Option<&MetadataEntry>,
+        in_use: Option<i32>,
+    ) -> MetadataEntry {
+        match self {
+            Self::Topic(patch) => {
+                let before = before.and_then(MetadataEntry::as_topic);
+                MetadataEntry::Topic(patch.apply(name, before, in_use))
+            }
+            Self::ConsumerGroup(patch) => MetadataEntry::ConsumerGroup(patch.apply(match before {
+                Some(MetadataEntry::ConsumerGroup(group)) => group.clone(),
+                _ => SubscriptionGroupConfig::new(name),
+            })),
+            Self::User(patch) => {
+                MetadataEntry::User(patch.apply(name, before.and_then(MetadataEntry::as_user)))
+            }
+        }
+    }
+
+    /// The number of queues, if the patch sets it.
+    pub(super) fn queues(&self) -> Option<i32> {
+        match self {
+            Self::Topic(patch) => patch.queues,
+            _ => None,
+        }
+    }
+
+    /// The cleanup policy of an existing topic, if the patch asks for another one.
+    pub(super) fn conflicting_cleanup_policy(
+        &self,
+        before: Option<&MetadataEntry>,
+    ) -> Option<String> {
+        let (Self::Topic(patch), MetadataEntry::Topic(topic)) = (self, before?) else {
+            return None;
+        };
+        let policy = topic.attributes.get(CLEANUP_POLICY);
+        let current = policy.map_or(DELETE, String::as_str).to_uppercase();
+        (current != patch.cleanup_policy?).then_some(current)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct TopicPatch {
+    pub(super) queues: Option<i32>,
+    pub(super) perm: Option<i32>,
+    pub(super) message_type: Option<&'static str>,
+    pub(super) cleanup_policy: Option<&'static str>,
+}
+
+impl TopicPatch {
+    fn apply(&self, name: &str, before: Option<&TopicConfig>, in_use: Option<i32>) -> TopicConfig {
+        let new = || TopicConfig::new(name, NEW_TOPIC_QUEUES, TopicConfig::default().perm);
+        let mut topic = before.cloned().unwrap_or_else(new);
+        topic.perm = self.perm.unwrap_or(topic.perm);
+        if let Some(queues) = self.queues {
+            // Consumers could not read the messages in queues that are taken away.
+            let readable = before.map_or(0, |before| before.read_queue_nums);
+            topic.read_queue_nums = in_use.unwrap_or(readable).min(readable).max(queues);
+            topic.write_queue_nums = queues;
+        }
+        // Brokers cannot change the cleanup policy of an existing topic.
+        let cleanup_policy = self.cleanup_policy.filter(|_| before.is_none());
+        for (key, value) in [
+            (MESSAGE_TYPE, self.message_type),
+            (CLEANUP_POLICY, cleanup_policy),
+        ] {
+            if let Some(value) = value {
+                topic.attributes.insert(key.to_owned(), value.to_owned());
+            }
+        }
+        topic
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ConsumerGroupPatch {
+    pub(super) enabled: Option<bool>,
+    pub(super) broadcasting: Option<bool>,
+    pub(super) ordered: Option<bool>,
+    pub(super) max_retries: Option<i32>,
+    pub(super) retry_queues: Option<i32>,
+}
+
+impl ConsumerGroupPatch {
+    fn apply(&self, group: SubscriptionGroupConfig) -> SubscriptionGroupConfig {
+        SubscriptionGroupConfig {
+            consume_enable: self.enabled.unwrap_or(group.consume_enable),
+            consume_broadcast_enable: self.broadcasting.unwrap_or(group.consume_broadcast_enable),
+            consume_message_orderly: self.ordered.unwrap_or(group.consume_message_orderly),
+            retry_max_times: self.max_retries.unwrap_or(group.retry_max_times),
+            retry_queue_nums: self.retry_queues.unwrap_or(group.retry_queue_nums),
+            ..group
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct UserPatch {
+    pub(super) password: Option<String>,
+    pub(super) super_user: bool,
+    pub(super) permissions: Option<Vec<PolicyEntryInfo>>,
+}
+
+impl UserPatch {
+    fn apply(&self, name: &str, before: Option<&UserAccount>) -> UserAccount {
+        let mut user = before.cloned().unwrap_or_default();
+        user.info = UserInfo {
+            username: name.to_owned(),
+            password: self.password.clone().or(user.info.password),
+            user_type: Some(if self.super_user { "Super" } else { "Normal" }.to_owned()),
+            user_status: Some("enable".to_owned()),
+        };
+        if let Some(permissions) = &self.permissions {
+            user.permissions.clone_from(permissions);
+            user.has_default_policy = false;
+        }
+        user
+    }
+}

@@ -1,0 +1,20 @@
+use admin::AdminError;
+
+/// Why a request to a broker or name server failed. The text appears in conditions.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The server refused it with this remark.
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Failed(AdminError),
+}
+
+impl From<AdminError> for RequestError {
+    fn from(error: AdminError) -> Self {
+        match error {
+            AdminError::Refused { remark, .. } if !remark.is_empty() => Self::Refused(remark),
+            other => Self::Failed(other),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Changes running brokers: sets keys that take effect at once, changes the members of dledger
+//! groups, and creates topics and consumer groups on brokers that need them because groups come or
+//! go.
+
+use operator_core::build::{BROKER_PORT, NAME_SERVER_PORT};
+use operator_core::plan::{
+    BrokerConfigUpdate, MembershipStep, ObservedCluster, ReconcilePlan, RejectedChange,
+};
+use operator_core::ports::host_port;
+use operator_core::{access, names};
+
+use crate::cluster_admin::ClusterAdmin;
+
+/// A change that the user should hear of, with the fields of a Kubernetes event.
+#[derive(Debug)]
+pub struct ClusterEvent {
+    pub reason: &'static str,
+    pub action: &'static str,
+    pub note: String,
+}
+
+/// What was done and what failed. The next reconcile tries again.
+#[derive(Debug, Default)]
+pub struct ExecutionReport {
+    pub events: Vec<ClusterEvent>,
+    /// Why a leader did not change the members of its group.
+    pub members_unchanged: Option<String>,
+    /// Why a step towards another number of groups was not done.
+    pub not_scaled: Option<String>,
+    /// Which addresses for clients outside are not there yet.
+    pub not_announced: Option<String>,
+    /// Settings that brokers refused.
+    pub refusals: Vec<RejectedChange>,
+}
+
+/// Sends the requests of a plan. The caller applies its objects before, and restarts pods after.
+pub async fn execute(
+    admin: &dyn ClusterAdmin,
+    plan: &ReconcilePlan,
+    observed: &ObservedCluster,
+) -> ExecutionReport {
+    let executor = PlanExecutor {
+        admin,
+        plan,
+        observed,
+    };
+    let mut report = ExecutionReport::default();
+    if let Some(step) = plan.member_step() {
+        match executor.change_members(step).await {
+            Ok(event) => report.events.push(event),
+            Err(why) => report.members_unchanged = Some(why),
+        }
+    }
+    report.not_scaled = executor.scale().await.err();
+    report.not_announced = executor.publish_external_addresses().await;
+    executor.configure(&mut report).await;
+    report
+}
+
+struct PlanExecutor<'a> {
+    admin: &'a dyn ClusterAdmin,
+    plan: &'a ReconcilePlan,
+    observed: &'a ObservedCluster,
+}
+
+impl PlanExecutor<'_> {
+    fn address(&self, pod: &str) -> Option<String> {
+        let standard = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
+        let pod = self.observed.pod(pod)?;
+        Some(host_port(pod.ip.as_ref()?, pod.port.unwrap_or(standard)))
+    }
+
+    async fn change_members(&self, step: &MembershipStep) -> Result<ClusterEvent, String> {
+        let (leader, change) = (&step.leader, &step.change);
+        let address = self
+            .address(leader)
+            .ok_or_else(|| format!("{leader} has no address"))?;
+        self.admin
+            .change_members(&address, change)
+            .await
+            .map_err(|e| format!("{leader} has not changed the members yet ({change}): {e}"))?;
+        let note = format!("{} {change}: {}", step.group, step.why);
+        let namespace = &self.plan.cluster.namespace;
+        tracing::info!(namespace, note, "members change");
+        Ok(ClusterEvent {
+            reason: "ChangingMembers",
+            action: "Scale",
+            note,
+        })
+    }
+
+    /// Carries out the steps towards another number of groups.
+    async fn scale(&self) -> Result<(), String> {
+        let (scaling, namespace) = (&self.plan.scaling, &self.plan.cluster.namespace);
+        for copy in &scaling.copies {
+            let (from, to) = (&copy.from, &copy.to);
+            let Some((source, target)) = self.address(from).zip(self.address(to)) else {
+                continue;
+            };
+            self.admin
+                .copy_metadata(&source, &target, copy)
+                .await
+                .map_err(|e| format!("{to} does not have the topics of {from} yet: {e}"))?;
+            let (topics, groups) = (copy.topics.len(), copy.consumer_groups.len());
+            tracing::info!(namespace, from, to, topics, groups, "metadata copied");
+        }
+        if scaling.orders.is_empty() {
+            return Ok(());
+        }
+        let prefix = format!("{}-", names::name_server(&self.plan.cluster.name));
+        let name_servers: Vec<String> = self
+            .observed
+            .pods
+            .iter()
+            .filter(|pod| pod.name.starts_with(&prefix))
+            .filter_map(|pod| self.address(&pod.name))
+            .collect();
+        self.admin
+            .set_order_topics(&name_servers, &scaling.orders)
+            .await
+            .map_err(|e| {
+                format!("the name servers do not take the new queues of order topics: {e}")
+            })
+    }
+
+    /// Tells the name servers the addresses for clients outside of the Kubernetes cluster. Returns
+    /// what is not there yet.
+    async fn publish_external_addresses(&self) -> Option<String> {
+        self.plan.cluster.access.as_ref()?;
+        let table = access::address_mapping(self.observed);
+        let mut missing = self.observed.external.missing.clone();
+        for (pod, ip) in access::name_servers(&self.plan.cluster, self.observed) {
+            let (name, server) = (&pod.name, host_port(ip, NAME_SERVER_PORT));
+            if let Err(e) = self.admin.publish_external_addresses(&server, &table).await {
+                missing.get_or_insert_with(|| {
+                    format!("{name} does not take the addresses for clients outside: {e}")
+                });
+            }
+        }
+        missing
+    }
+
+    /// Sets keys in brokers. If a broker refuses one, the others still get theirs.
+    async fn configure(&self, report: &mut ExecutionReport) {
+        let namespace = &self.plan.cluster.namespace;
+        for BrokerConfigUpdate { pod, changes } in &self.plan.configure {
+            let Some(broker) = self.address(pod) else {
+                continue;
+            };
+            let pairs = Vec::from_iter(changes.iter().map(|(k, v)| format!("{k}={v}"))).join(", ");
+            match self.admin.configure(&broker, changes).await {
+                Ok(()) => {
+                    tracing::info!(namespace, pod, pairs, "configured");
+                    report.events.push(ClusterEvent {
+                        reason: "ConfigChanged",
+                        action: "Configure",
+                        note: format!("{pod} runs with {pairs}, without a restart"),
+                    });
+                }
+                Err(e) => report.refusals.push(RejectedChange {
+                    reason: "ConfigRefused",
+                    message: format!("spec.broker.config: {pod} does not take {pairs}: {e}"),
+                }),
+            }
+        }
+    }
+}

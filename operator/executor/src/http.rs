@@ -1,0 +1,47 @@
+//! HTTP requests to the probes and sidecars of pods.
+
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body::Bytes;
+use hyper::http::request::Builder;
+use hyper::{Request, StatusCode};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+
+/// Why a request got no `200 OK`. The text continues a sentence that begins with the server.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    #[error("does not answer")]
+    Timeout,
+    #[error("does not answer: {0}")]
+    Transport(#[from] Box<dyn std::error::Error + Send + Sync>),
+    #[error("refuses the request: {status}")]
+    Status { status: StatusCode, body: String },
+}
+
+/// Sends a GET request and returns the body of the response.
+pub async fn get(url: &str, timeout: Duration) -> Result<Bytes, HttpError> {
+    send(Request::get(url), timeout).await
+}
+
+/// Each request has its own connection, because the address of a pod may pass to another one.
+pub(crate) async fn send(request: Builder, timeout: Duration) -> Result<Bytes, HttpError> {
+    let exchange = async {
+        let client = Client::builder(TokioExecutor::new()).build_http();
+        let response = client.request(request.body(Empty::<Bytes>::new())?).await?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+        body.collect().await.map(|body| (status, body.to_bytes()))
+    };
+    let (status, body) = tokio::time::timeout(timeout, exchange)
+        .await
+        .map_err(|_| HttpError::Timeout)??;
+    if status == StatusCode::OK {
+        return Ok(body);
+    }
+    let body = String::from_utf8_lossy(&body).trim().to_owned();
+    Err(HttpError::Status { status, body })
+}

@@ -1,0 +1,22 @@
+//! The part of a reconcile that talks to brokers and name servers.
+//!
+//! The operator and `rocketctl up` both run [`observe()`], `operator_core::plan::plan` and
+//! [`execute()`]; they differ only in how they start and stop pods. [`metadata`] does the same for
+//! topics, consumer groups and users. Invariant: this crate has no Kubernetes client.
+
+pub mod backup_agent;
+mod cluster_admin;
+mod error;
+mod execute;
+pub mod http;
+mod inventory;
+pub mod metadata;
+mod observe;
+
+pub use cluster_admin::{
+    BrokerTarget, ClusterAdmin, InspectRequest, NameServerTarget, RemotingAdmin, ReplicationQuery,
+    client_config, is_master,
+};
+pub use error::RequestError;
+pub use execute::{ClusterEvent, ExecutionReport, execute};
+pub use observe::{observe, with_existing_brokers};

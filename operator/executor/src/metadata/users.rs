@@ -1,0 +1,86 @@
+//! Reads and writes users together with their permissions.
+
+use std::collections::BTreeSet;
+
+use admin::{AdminClient, Result};
+use operator_core::topics::{MetadataEntry, MetadataTable, UserAccount};
+use protocol::body::{AclInfo, PolicyInfo};
+
+const SUBJECT_PREFIX: &str = "User:";
+
+pub(super) async fn read(
+    admin: &AdminClient,
+    broker: &str,
+    names: &BTreeSet<String>,
+) -> Result<MetadataTable> {
+    let mut table = MetadataTable::new();
+    for info in admin.users(broker, "").await? {
+        if names.contains(&info.username) {
+            let user = UserAccount {
+                info,
+                ..UserAccount::default()
+            };
+            table.insert(user.info.username.clone(), MetadataEntry::User(user));
+        }
+    }
+    if table.is_empty() {
+        return Ok(table);
+    }
+    for acl in admin.acls(broker, "", "").await? {
+        let subject = acl.subject.as_deref().unwrap_or_default();
+        let name = subject.strip_prefix(SUBJECT_PREFIX).unwrap_or(subject);
+        let Some(MetadataEntry::User(user)) = table.get_mut(name) else {
+            continue;
+        };
+        for policy in acl.policies {
+            if policy.policy_type.as_deref() == Some("Default") {
+                user.has_default_policy |= !policy.entries.is_empty();
+            } else {
+                user.permissions.extend(policy.entries);
+            }
+        }
+        user.permissions.sort_by(|a, b| a.resource.cmp(&b.resource));
+    }
+    Ok(table)
+}
+
+/// Creates or changes a user. New permissions are granted before old ones are revoked.
+pub(super) async fn write(
+    admin: &AdminClient,
+    broker: &str,
+    before: Option<&UserAccount>,
+    after: &UserAccount,
+) -> Result<()> {
+    if before.is_none() {
+        admin.create_user(broker, &after.info).await?;
+    }
+    // Upstream's brokers ignore the status of a new user.
+    if before.is_none_or(|before| before.info != after.info) {
+        admin.update_user(broker, &after.info).await?;
+    }
+    let subject = format!("{SUBJECT_PREFIX}{}", after.info.username);
+    let mut old = before.map_or(&[][..], |before| &before.permissions);
+    if before.is_some_and(|before| before.has_default_policy) && !after.has_default_policy {
+        // There is no other way to delete a permission of this type.
+        admin.revoke(broker, &subject, None).await?;
+        old = &[];
+    }
+    let new = &after.permissions;
+    let entries: Vec<_> = new.iter().filter(|e| !old.contains(e)).cloned().collect();
+    if !entries.is_empty() {
+        let acl = AclInfo {
+            subject: Some(subject.clone()),
+            policies: vec![PolicyInfo {
+                entries,
+                policy_type: None,
+            }],
+        };
+        admin.grant(broker, &acl).await?;
+    }
+    for resource in old.iter().map(|entry| &entry.resource) {
+        if new.iter().all(|entry| entry.resource != *resource) {
+            admin.revoke(broker, &subject, Some(resource)).await?;
+        }
+    }
+    Ok(())
+}

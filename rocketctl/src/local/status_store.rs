@@ -1,0 +1,82 @@
+use anyhow::Result;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::state::secrets::ClusterAccess;
+use crate::state::{ClusterDir, ClusterPhase, LocalClusterState, PodState};
+
+/// The state of all pods. Tasks can wait for a change, and every change is also written to
+/// `state.json`.
+pub(crate) struct StatusStore {
+    directory: ClusterDir,
+    state: Mutex<LocalClusterState>,
+    version: watch::Sender<u64>,
+}
+
+impl StatusStore {
+    pub(crate) fn new(directory: ClusterDir) -> Result<Self> {
+        let state = LocalClusterState {
+            namespace: directory.namespace.clone(),
+            name: directory.name.clone(),
+            supervisor: std::process::id(),
+            phase: ClusterPhase::Starting,
+            revision: 0,
+            problem: String::new(),
+            waiting: None,
+            scale_in: None,
+            name_servers: Vec::new(),
+            access: ClusterAccess::default(),
+            data: directory.path.clone(),
+            pods: Vec::new(),
+        };
+        directory.write_state(&state)?;
+        Ok(Self {
+            directory,
+            state: Mutex::new(state),
+            version: watch::Sender::new(0),
+        })
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.version.subscribe()
+    }
+
+    pub(crate) fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
+        let mut state = self.state.lock();
+        let before = state.clone();
+        change(&mut state);
+        if *state == before {
+            return;
+        }
+        if let Err(e) = self.directory.write_state(&state) {
+            tracing::warn!("{e:#}");
+        }
+        drop(state);
+        self.version.send_modify(|v| *v += 1);
+    }
+
+    pub(crate) fn update(&self, pod: &str, change: impl FnOnce(&mut PodState)) {
+        self.change(|state| {
+            if let Some(found) = state.pods.iter_mut().find(|p| p.name == pod) {
+                change(found);
+            }
+        });
+    }
+
+    pub(crate) fn state(&self) -> LocalClusterState {
+        self.state.lock().clone()
+    }
+
+    async fn wait_until(&self, mut done: impl FnMut(&LocalClusterState) -> bool) {
+        let mut version = self.version.subscribe();
+        while !done(&self.state.lock()) {
+            // The sender belongs to `self`, so this cannot fail.
+            let _ = version.changed().await;
+        }
+    }
+
+    pub(crate) async fn wait_for_pod(&self, name: &str, mut done: impl FnMut(&PodState) -> bool) {
+        self.wait_until(|s| s.pods.iter().find(|p| p.name == name).is_none_or(&mut done))
+            .await;
+    }
+}

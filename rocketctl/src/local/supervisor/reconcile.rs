@@ -1,0 +1,331 @@
+//! The operator's observe → plan → execute, with processes in place of Kubernetes.
+//!
+//! Every decision is the operator's. This file only does what the API server and the StatefulSet
+//! controller would do. A newer manifest may cancel a reconcile at any `await`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::apps::v1::StatefulSetStatus;
+use operator_core::build::build;
+use operator_core::plan::scaling::BlockingBacklog;
+use operator_core::plan::{
+    Disruption, MembershipChange, ObservedCluster, ObservedPod, ReconcilePlan, effective_security,
+    plan, recorded_keys,
+};
+use operator_core::status::{SCALE_IN_REMEDY, removal};
+use operator_core::validate::{SecuritySettings, ValidatedCluster};
+use operator_executor::{ClusterAdmin, ExecutionReport, RemotingAdmin, execute, observe};
+use remoting::RemotingClient;
+
+use super::Supervisor;
+use crate::local::plan::{self as local_plan, LocalPod, ServerKind};
+use crate::manifest::ClusterManifest;
+use crate::state::secrets::{self, ClusterAccess, SecretMap};
+use crate::state::{ClusterPhase, PodPhase, PodState};
+
+/// Time until the next reconcile, unless a pod changes before.
+const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
+/// The revision of every StatefulSet, and of the pods that need no restart.
+const CURRENT_REVISION: &str = "current";
+
+/// Users and TLS change in steps, so that the servers reach each other at any time.
+struct SecurityStep {
+    settings: SecuritySettings,
+    secrets: SecretMap,
+    admin: Arc<dyn ClusterAdmin>,
+}
+
+impl Supervisor {
+    /// Reconciles until the cluster is as the manifest says.
+    pub(super) async fn apply(&mut self, manifest: &ClusterManifest) -> Result<()> {
+        let is_first = self.applied.replace(manifest.value.clone()).is_none();
+        // Both have no effect on this computer.
+        let cluster = ValidatedCluster {
+            paused: false,
+            hibernated: false,
+            ..manifest.cluster.clone()
+        };
+        if is_first {
+            self.restore_groups(&cluster)?;
+        }
+        self.remove_surplus_pods().await;
+        let mut step = self.begin_step(manifest, &self.observe_pods())?;
+        loop {
+            let mut pod_changes = self.status_store.subscribe();
+            let mut observed = self.observe_pods();
+            if effective_security(&cluster, &observed) != step.settings {
+                step = self.begin_step(manifest, &observed)?;
+            }
+            observe(&*step.admin, &cluster, &mut observed).await;
+            self.adapt_reports(&mut observed);
+            let mut plan = plan(&cluster, &observed);
+            // The plan has compared the pods with the old objects.
+            if self.apply_objects(&plan, &step.secrets).await? {
+                continue;
+            }
+            self.adapt_member_address(&mut plan);
+            let report = execute(&*step.admin, &plan, &observed).await;
+            for restart in plan.restarts() {
+                if let Some(pod) = self.desired_pod(&restart.pod).cloned()
+                    && let Some(handle) = self.pods.get_mut(&restart.pod)
+                {
+                    handle.update(&pod);
+                }
+            }
+            // A start needs only the probes: brokers whose access control was set up by hand do not
+            // answer the supervisor.
+            if is_first && observed.pods.iter().all(|pod| pod.ready) {
+                plan.waiting = None;
+            }
+            self.report_progress(&plan, report);
+            if plan.is_converged()
+                && plan.configure.is_empty()
+                && plan.cluster.broker.staged.is_empty()
+            {
+                break;
+            }
+            let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
+        }
+        self.apply_metadata(manifest, &step).await?;
+        self.status_store
+            .change(|s| s.phase = ClusterPhase::Running);
+        Ok(())
+    }
+
+    /// Recalls the groups of the last run, so that a group which is added to a stopped cluster gets
+    /// the topics, too, and an unfinished removal goes on.
+    fn restore_groups(&mut self, cluster: &ValidatedCluster) -> Result<()> {
+        if let Some(groups) = self.directory.groups()? {
+            let mut last = cluster.clone();
+            last.broker.groups = i32::try_from(groups.len())?;
+            last.broker.closed = (0..)
+                .zip(groups)
+                .filter_map(|(group, reason)| Some((group, reason?)))
+                .collect();
+            self.objects = build(&last);
+        }
+        Ok(())
+    }
+
+    /// Stores the Secrets that the servers need next, and makes a client with them.
+    fn begin_step(
+        &self,
+        manifest: &ClusterManifest,
+        observed: &ObservedCluster,
+    ) -> Result<SecurityStep> {
+        let mut cluster = manifest.cluster.clone();
+        cluster.security = effective_security(&cluster, observed);
+        let (path, users) = (&self.directory.path, manifest.topics.users());
+        let now = jiff::Timestamp::now().as_second();
+        let secrets = secrets::prepare(path, &cluster, &manifest.secrets, &users, now, true)?;
+        let access = ClusterAccess::new(path, &cluster.name, &cluster.security);
+        // Without `spec.security`, the credentials on the command line count.
+        let mut config = if access.is_open() {
+            crate::client::client("")
+        } else {
+            operator_executor::client_config()
+        };
+        access.complete(&mut config)?;
+        self.status_store.change(|s| {
+            if s.revision > 0 {
+                s.phase = ClusterPhase::Updating;
+            }
+            s.revision += 1;
+            s.problem.clear();
+            s.scale_in = None;
+            s.access = access;
+        });
+        Ok(SecurityStep {
+            settings: cluster.security,
+            secrets,
+            admin: RemotingAdmin::default().with_client(&RemotingClient::new(config)),
+        })
+    }
+
+    fn desired_pod(&self, name: &str) -> Option<&Arc<LocalPod>> {
+        self.desired.iter().find(|pod| pod.name == name)
+    }
+
+    /// What Kubernetes would report.
+    fn observe_pods(&self) -> ObservedCluster {
+        let mut stateful_sets = self.objects.stateful_sets.clone();
+        for set in &mut stateful_sets {
+            set.status = Some(StatefulSetStatus {
+                update_revision: Some(CURRENT_REVISION.to_owned()),
+                ..StatefulSetStatus::default()
+            });
+            // Directories have no size.
+            set.spec.get_or_insert_default().volume_claim_templates = None;
+        }
+        let states = self.status_store.state().pods;
+        ObservedCluster {
+            stateful_sets,
+            pods: states.iter().filter_map(|p| self.observe_pod(p)).collect(),
+            broker_ips: self
+                .desired
+                .iter()
+                .map(|pod| (pod.name.clone(), pod.address.ip().to_string()))
+                .collect(),
+            dynamic_keys: self
+                .objects
+                .config_maps
+                .iter()
+                .filter_map(|map| {
+                    let keys = recorded_keys(map.metadata.annotations.as_ref());
+                    Some((map.metadata.name.clone()?, keys))
+                })
+                .collect(),
+            takes_update: true,
+            ..ObservedCluster::default()
+        }
+    }
+
+    fn observe_pod(&self, state: &PodState) -> Option<ObservedPod> {
+        let handle = self.pods.get(&state.name)?;
+        let pod = &handle.pod;
+        Some(ObservedPod {
+            name: pod.name.clone(),
+            ip: state.live.then(|| pod.address.ip().to_string()),
+            port: Some(pod.address.port().into()),
+            revision: self
+                .desired_pod(&pod.name)?
+                .needs_no_restart(pod)
+                .then(|| CURRENT_REVISION.to_owned()),
+            ready: state.phase == PodPhase::Ready,
+            terminating: state.revision != handle.revision,
+            trouble: (state.phase == PodPhase::BackOff).then(|| state.message.clone()),
+            tls: pod.tls.clone(),
+            enforces_users: pod.enforces_users,
+            signs: pod.signs,
+            ..ObservedPod::default()
+        })
+    }
+
+    /// Corrects what servers report differently than they would in a pod.
+    fn adapt_reports(&self, observed: &mut ObservedCluster) {
+        // On a single address, a broker learns of a new name server only by a restart. So that
+        // restart can wait neither for its registration nor for the name server's readiness.
+        let has_old_list = |pod: &LocalPod| {
+            self.desired_pod(&pod.name)
+                .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
+        };
+        let lists_change = self.pods.values().any(|handle| has_old_list(&handle.pod));
+        for pod in &mut observed.pods {
+            if let (Some(report), Some(handle)) = (&mut pod.server, self.pods.get(&pod.name)) {
+                report.config_hash.clone_from(&handle.pod.config_hash);
+                report.registered |= has_old_list(&handle.pod);
+                pod.ready |= lists_change && handle.pod.program == ServerKind::NameServer;
+            }
+        }
+    }
+
+    /// On a single address, the members of a dledger group do not have the standard port.
+    fn adapt_member_address(&self, plan: &mut ReconcilePlan) {
+        if let Some(Disruption::ChangeMembers(step)) = &mut plan.disruption
+            && let MembershipChange::Add { id, address } = &mut step.change
+            && let Some(leader) = self.desired_pod(&step.leader)
+            && let Some(local) = leader.members.get(id)
+        {
+            address.clone_from(local);
+        }
+    }
+
+    /// Starts and stops pods as the objects say, and restarts none. Returns whether the objects or
+    /// the set of pods have changed.
+    async fn apply_objects(&mut self, plan: &ReconcilePlan, secrets: &SecretMap) -> Result<bool> {
+        let (directory, broker) = (&self.directory, &plan.cluster.broker);
+        let mut addresses = self.addresses()?;
+        let local = local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
+        let desired: Vec<_> = local.pods.into_iter().map(Arc::new).collect();
+        // The last call may have been cancelled before it reached every pod.
+        let is_applied = |pod: &Arc<LocalPod>| {
+            self.pods
+                .get(&pod.name)
+                .is_some_and(|handle| handle.pod == *pod || !handle.pod.needs_no_restart(pod))
+        };
+        if self.objects == plan.objects && self.desired == desired && desired.iter().all(is_applied)
+        {
+            return Ok(false);
+        }
+        let groups = (0..broker.groups).map(|group| broker.closed.get(&group).copied());
+        directory.write_groups(&Vec::from_iter(groups))?;
+        directory.write_addresses(&addresses)?;
+        directory.replace("hosts", local.hosts.as_bytes())?;
+        let name_servers = local.name_servers.iter().map(ToString::to_string).collect();
+        self.status_store.change(|s| s.name_servers = name_servers);
+        (self.objects, self.desired) = (plan.objects.clone(), desired.clone());
+        self.remove_surplus_pods().await;
+        for pod in &desired {
+            match self.pods.get_mut(&pod.name) {
+                Some(handle) if handle.pod != *pod && handle.pod.needs_no_restart(pod) => {
+                    handle.update(pod)
+                }
+                Some(_) => {}
+                None => {
+                    self.start(pod);
+                    // Brokers register at once if the name servers listen already.
+                    if pod.program == ServerKind::NameServer {
+                        self.status_store.wait_for_pod(&pod.name, |p| p.live).await;
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    async fn remove_surplus_pods(&mut self) {
+        let mut surplus = Vec::from_iter(self.pods.keys().cloned());
+        surplus.retain(|name| self.desired_pod(name).is_none());
+        for name in surplus {
+            self.remove(&name).await;
+        }
+    }
+
+    fn report_progress(&self, plan: &ReconcilePlan, report: ExecutionReport) {
+        let scale_in = plan.scaling.scale_in.as_ref();
+        let refusal = plan.refusals.iter().chain(&report.refusals).next();
+        self.status_store.change(|s| {
+            s.waiting = refusal
+                .map(|refusal| refusal.message.clone())
+                .or(report.members_unchanged)
+                .or(report.not_scaled)
+                .or_else(|| plan.waiting.clone());
+            s.scale_in = scale_in.map(removal);
+            s.problem = scale_in
+                .filter(|group| group.left.as_ref().is_some_and(BlockingBacklog::is_stuck))
+                .map(|group| format!("{}: {SCALE_IN_REMEDY}", removal(group)))
+                .unwrap_or_default();
+        });
+    }
+
+    /// Lets the brokers have the topics, consumer groups and users of the file.
+    async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
+        // Without access control brokers have no users, whatever Secrets are in the file.
+        let no_secrets = SecretMap::new();
+        let (secrets, gone) = match manifest.cluster.security.authentication {
+            Some(_) => {
+                let in_use =
+                    secrets::user_secret_names(&manifest.cluster, &manifest.topics.users());
+                let gone = secrets::removed_users(&self.directory.path, &in_use);
+                (&step.secrets, gone)
+            }
+            None => (&no_secrets, BTreeMap::new()),
+        };
+        let name_servers = self.status_store.state().name_servers.join(";");
+        let users = gone.values().cloned().collect();
+        let topics = &manifest.topics;
+        topics
+            .apply(&name_servers, secrets, &manifest.cluster, &users)
+            .await?;
+        // A user that is created again gets another password.
+        for secret in gone.keys() {
+            let path = secrets::secret_dir(&self.directory.path, secret);
+            std::fs::remove_dir_all(&path)
+                .with_context(|| format!("cannot delete {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
