@@ -10,7 +10,7 @@ use operator_core::api::{GROUP, MAX_NAME_LENGTH, VERSION};
 use operator_core::validate::{OperatorDefaults, validate};
 use serde_json::{Map, Value, json};
 
-use crate::local::manifest;
+use crate::manifest;
 use crate::output::print;
 
 #[derive(Args, Debug)]
@@ -87,7 +87,7 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         ),
         (
             "Console",
-            "the new operator runs a console of its own (spec.console), which has no sign-in; Apache's works with the new cluster, too",
+            "the new operator runs a console of its own (spec.console); Apache's works with the new cluster, too",
         ),
         (
             "TopicTransfer",

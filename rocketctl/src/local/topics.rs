@@ -5,51 +5,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
-use operator_core::api::{RocketConsumerGroup, RocketTopic, RocketUser};
+use operator_core::names;
 use operator_core::security::{PASSWORD, USERNAME};
-use operator_core::topics::{
-    self, BrokerGroupMetadata, DesiredMetadata, MetadataKind, MetadataResource,
+use operator_core::topics::{self, MetadataKind};
+use operator_core::validate::ValidatedCluster;
+use operator_executor::metadata::{
+    MetadataAdmin, RemotingMetadataAdmin, apply_changes, read_group,
 };
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use super::secrets::SecretMap;
-use crate::admin::{admin, masters_of};
-
-/// The topics, consumer groups and users of a file.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ManifestMetadata {
-    topics: Vec<DesiredMetadata>,
-    groups: Vec<DesiredMetadata>,
-    users: Vec<DesiredMetadata>,
-}
+use crate::client::admin;
+use crate::manifest::ManifestMetadata;
+use crate::state::secrets::SecretMap;
 
 impl ManifestMetadata {
-    /// Reads the checked objects that belong to this cluster.
-    pub(crate) fn from_objects(cluster: &str, objects: &[Value]) -> Result<Self, String> {
-        Ok(Self {
-            topics: declarations::<RocketTopic>(cluster, "RocketTopic", objects)?,
-            groups: declarations::<RocketConsumerGroup>(cluster, "RocketConsumerGroup", objects)?,
-            users: declarations::<RocketUser>(cluster, "RocketUser", objects)?,
-        })
-    }
-
-    /// The names of the users, by Secret.
-    pub(super) fn users(&self) -> BTreeMap<String, String> {
-        self.users
-            .iter()
-            .filter_map(|user| Some((user.secret.clone()?, user.name.clone())))
-            .collect()
-    }
-
     /// Creates them on all masters, or changes them. The error names the first one that a broker
-    /// refuses. `secrets` has the users' passwords and the Secret `admin` of the first user, and
+    /// refuses. `secrets` has the users' passwords and the Secret of the first user, and
     /// `gone` the names of users to delete.
     pub(crate) async fn apply(
         &self,
         name_servers: &str,
         secrets: &SecretMap,
-        admin_secret: &str,
+        cluster: &ValidatedCluster,
         gone: &BTreeSet<String>,
     ) -> Result<()> {
         let mut users = self.users.clone();
@@ -63,6 +39,7 @@ impl ManifestMetadata {
                     true
                 })
         });
+        let admin_secret = &names::admin_secret(&cluster.name);
         if let Some(data) = secrets.get(admin_secret) {
             users.push(topics::initial_user(
                 admin_secret,
@@ -83,78 +60,37 @@ impl ManifestMetadata {
             if declarations.is_empty() && gone.is_empty() {
                 continue;
             }
-            let table = match kind {
-                MetadataKind::Topic => admin::MetadataKind::Topics,
-                MetadataKind::ConsumerGroup => admin::MetadataKind::ConsumerGroups,
-                MetadataKind::User => admin::MetadataKind::Users,
-            };
             let admin = admin(name_servers);
-            let masters = masters_of(&admin, None).await?;
-            let names: BTreeSet<&str> = declarations
+            let masters = admin.masters(None).await?;
+            let masters: BTreeMap<_, _> = masters
                 .iter()
-                .map(|d| &d.name)
-                .chain(&gone)
-                .map(String::as_str)
+                .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
                 .collect();
+            let admin = &*RemotingMetadataAdmin::default().with_client(admin.client());
+            let mut names = gone.clone();
+            names.extend(declarations.iter().map(|d| d.name.clone()));
             let mut brokers = Vec::new();
-            for (name, address) in &masters {
-                let wanted = |name: &str| names.contains(name);
-                let rows = admin.settings(address, table, None, wanted).await?;
-                let table = rows.map(|(_, rows)| rows).unwrap_or_default();
-                brokers.push(BrokerGroupMetadata::new(name, Ok(table)));
+            for (name, master) in &masters {
+                let broker = read_group(admin, kind, name, master, declarations, &names).await;
+                if let Err(why) = &broker.table {
+                    bail!("{why}");
+                }
+                brokers.push(broker);
             }
+            let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
+            topics::pin_ordered_topics(&mut brokers, &rebalanced);
             let plan = topics::plan(kind, declarations, &brokers, &gone);
-            for deletion in plan.deletions {
-                for address in deletion.brokers.iter().filter_map(|name| masters.get(name)) {
-                    admin
-                        .delete_settings(address, table, &deletion.name)
-                        .await?;
+            for deletion in &plan.deletions {
+                for address in deletion.brokers.iter().flat_map(|name| &masters[&**name]) {
+                    admin.delete(address, kind, &deletion.name).await?;
                 }
             }
-            for change in plan.changes {
-                let (name, before) = (&change.name, change.before.as_ref());
-                let Some(address) = masters.get(&change.broker) else {
-                    continue;
-                };
-                let done = admin.set_settings(address, table, name, before, &change.after);
-                if let Err(error) = done.await {
-                    bail!("{} {name}: {error}", kind.noun());
-                }
+            let failures =
+                apply_changes(admin, kind, &cluster.namespace, &masters, &plan.changes).await;
+            if let Some(((_, name), failure)) = failures.first_key_value() {
+                bail!("{} {name}: {}", kind.noun(), failure.why);
             }
         }
         Ok(())
     }
-}
-
-/// Objects that name another cluster than the one of the file, each as a problem.
-pub(super) fn foreign_objects(cluster: &str, objects: &[Value]) -> Vec<String> {
-    objects
-        .iter()
-        .filter(|object| object["spec"]["cluster"] != cluster)
-        .map(|object| {
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            format!(
-                "{} {}: spec.cluster: there is no RocketCluster {} in this file, only {cluster}",
-                text(&object["kind"]),
-                text(&object["metadata"]["name"]),
-                text(&object["spec"]["cluster"]),
-            )
-        })
-        .collect()
-}
-
-fn declarations<K: MetadataResource + DeserializeOwned>(
-    cluster: &str,
-    kind: &str,
-    objects: &[Value],
-) -> Result<Vec<DesiredMetadata>, String> {
-    let own = objects.iter().filter(|object| object["kind"] == kind);
-    let mut found = Vec::new();
-    for object in own {
-        let read: K = serde_json::from_value(object.clone()).map_err(|e| format!("{kind}: {e}"))?;
-        if read.cluster() == cluster {
-            found.push(read.declaration());
-        }
-    }
-    Ok(found)
 }
