@@ -1,4 +1,4 @@
-//! GET_BROKER_RUNTIME_INFO (28): the store_stats that `clusterList`, `brokerStatus` and the dashboard
+//! GET_BROKER_RUNTIME_INFO (28): the statistics that `clusterList`, `brokerStatus` and the dashboard
 //! show.
 
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use protocol::{HeaderView, RawText, RemotingCommand};
 use serde::Deserialize;
 use sha1::Sha1;

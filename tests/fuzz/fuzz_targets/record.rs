@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use protocol::message::{Record, RecordView, properties, records};
+use protocol::message::{MessageRecord, RecordView, properties, records};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = records(bytes).count();
@@ -16,7 +16,7 @@ fuzz_target!(|bytes: &[u8]| {
         properties(view.properties).count(),
     );
     let mut written = Vec::new();
-    let encoded = Record {
+    let encoded = MessageRecord {
         queue_id: view.queue_id,
         flag: view.flag,
         queue_offset: view.queue_offset,
