@@ -60,7 +60,7 @@ const MAX_INLINE_ACKS: usize = 8;
 const MAX_INLINE_WAKEUPS: usize = 64;
 /// Interval of small periodic work: statistics, timeouts of flushes.
 const TICK: Duration = Duration::from_secs(1);
-/// While the disk is slow, answers of sends that wait for no flush are delayed for at most this
+/// While the disk is slow, responses to sends that wait for no flush are delayed for at most this
 /// long. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
@@ -240,7 +240,7 @@ impl Broker {
         });
         let state = &broker.state;
         broker.status.attach(&broker.context);
-        // A slave copies topics from its master, and a dledger group has its own tables.
+        // A slave copies topics from its master, and a dledger group has its own metadata.
         if state.node.settings.dledger.is_none()
             && state.node.settings.raw.broker_role != BrokerRole::Slave
         {

@@ -1,6 +1,6 @@
-//! Answers for clients that cannot reach the brokers' own addresses, for example from outside of a
-//! Kubernetes cluster. They use a second port, and get other addresses of the same brokers. Brokers
-//! without such an address are left out.
+//! Responses for clients that cannot reach the brokers' own addresses, for example from outside of
+//! a Kubernetes cluster. They use a second port, and get other addresses of the same brokers.
+//! Brokers without such an address are left out.
 
 use std::collections::BTreeMap;
 

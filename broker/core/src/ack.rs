@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::node::metrics::BrokerMetrics;
 
-/// If more than this many bytes wait to be flushed, answers of sends that need no flush are
+/// If more than this many bytes wait to be flushed, responses to sends that need no flush are
 /// delayed, too. So senders slow down to the speed of the disk, before they reach the limit at
 /// which the store refuses messages (`store::StoreConfig::max_unflushed_bytes`, which is twice this
 /// value).
@@ -161,7 +161,7 @@ struct QueuedAck {
     answer: SendAck,
 }
 
-/// Writes answers to sends. It has the parts that are equal in all of them.
+/// Writes responses to sends. It has the parts that are equal in all of them.
 #[derive(Debug)]
 pub struct SendResponseEncoder {
     /// Host and port in upper-case hexadecimal digits, with which each message id begins.
@@ -335,7 +335,7 @@ impl AckTable {
     }
 
     /// Queues the response until the watermark of its level, which `reached` returns, has passed
-    /// its end. Returns the answer if that is already so.
+    /// its end. Returns the response if that is already so.
     pub fn wait(
         &self,
         level: AckLevel,
@@ -375,7 +375,7 @@ impl AckTable {
         self.release_replicated(marks, replicated);
     }
 
-    /// The same after a report of a slave: sends only answers that wait for slaves.
+    /// The same after a report of a slave: sends only responses that wait for slaves.
     pub fn release_replicated(&self, marks: &Watermarks, replicated: u64) {
         if !self.replicates.load(Ordering::SeqCst) {
             return;
@@ -458,7 +458,7 @@ impl AckTable {
         }
     }
 
-    /// Sends the responses of sends that were read before this time and are delayed only because
+    /// Sends the responses to sends that were read before this time and are delayed only because
     /// the disk is slow. They promise no flush.
     pub fn release_held(&self, confirm: u64, replicated: u64, before: Instant) {
         for (level, reached) in [

@@ -80,7 +80,7 @@ pub struct BrokerState {
     pub replicas: SlaveReplicaSet,
     /// On a slave: the connection to its master.
     pub link: HaClientState,
-    /// On a slave: the state of its copies of the master's tables.
+    /// On a slave: the state of its copies of the master's metadata.
     pub copies: MetadataSyncState,
     /// On a slave: whether it acts for its master.
     pub acting: ActingMasterState,
@@ -365,7 +365,7 @@ impl BrokerState {
         }
     }
 
-    /// The position up to which answers of this level can be sent.
+    /// The position up to which responses of this level can be sent.
     pub fn reached(&self, level: AckLevel) -> u64 {
         level.reached(
             &self.store.watermarks(),

@@ -25,7 +25,7 @@ const PREFIX: usize = 5;
 /// Further messages are encoded only after so many bytes have been passed on.
 const CHUNK: usize = 32 * 1024;
 
-/// Why a call has failed as a whole. Most errors are in answers instead, see [`crate::code`].
+/// Why a call has failed as a whole. Most errors are in responses instead, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcError {
     /// A status code of gRPC.

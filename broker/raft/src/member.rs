@@ -37,7 +37,7 @@ pub const HEARTBEAT_TICKS: usize = 5;
 /// time-out is drawn at random between this and twice this. It only matters when a leader is
 /// silent, because its machine lost its power or the network, or because it gets no CPU time. In
 /// the last case an election would only make things worse. A process that ends closes its
-/// connections, and [`Member::peer_lost`] starts an election at once.
+/// connections, and [`RaftMember::peer_lost`] starts an election at once.
 pub const ELECTION_TICKS: usize = 100;
 /// The same while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
@@ -57,9 +57,9 @@ pub struct RaftSettings {
     /// The library's priorities are not used: with them a preferred member refuses a candidate with
     /// a better log, and if the preferred member cannot be elected, no member is.
     pub preferred: Option<u64>,
-    /// Whether the log may have lost acknowledged entries (`Saved::may_have_lost` of the broker).
+    /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub unclean: bool,
-    /// The index up to which the tables of topics and groups are applied. Later changes are
+    /// The index up to which the metadata of topics and groups is applied. Later changes are
     /// reported again.
     pub tables: u64,
     /// Wall clock at the start, from which the session gets its number.
@@ -119,8 +119,8 @@ pub struct RaftOutput {
     /// Committed entries of the kind [`RaftEntryKind::Tables`], in order. The caller applies their
     /// changes before it shows anything behind them. Each index is reported once.
     pub tables: Vec<u64>,
-    /// The log was reset and begins behind this index. The tables must be rebuilt too, because the
-    /// entries they came from are gone.
+    /// The log was reset and begins behind this index. The metadata must be rebuilt too, because
+    /// the entries it came from are gone.
     pub anew: Option<u64>,
     /// The log was cut at this position. Senders that are waiting for later frames get an error, or
     /// learn that the outcome is unknown.
@@ -235,8 +235,8 @@ pub enum RaftRequestError {
 /// One member of the group: the library's state machine, and the rules that the library does not
 /// have.
 ///
-/// One thread calls the member. After each call [`Member::take_output`] gives what is left to do;
-/// the log and the state file are written by then.
+/// One thread calls the member. After each call [`RaftMember::take_output`] gives what is left to
+/// do; the log and the state file are written by then.
 pub struct RaftMember<L: EntryLog, F> {
     id: u64,
     raw: RawNode<RaftStorage<L>>,
@@ -443,7 +443,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw.store().log
     }
 
-    /// The log, for retention. After its base moved, the caller calls [`Member::compacted`].
+    /// The log, for retention. After its base moved, the caller calls [`RaftMember::compacted`].
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.raw.mut_store().log
     }

@@ -5,9 +5,9 @@
 //! to other masters of the cluster ([`sender`]). The slave never writes to its own log, so this log
 //! stays a copy of the master's.
 //!
-//! Its progress is in the same tables that a slave copies from its master: offsets (43), delay
+//! Its progress is in the same metadata that a slave copies from its master: offsets (43), delay
 //! offsets (45) and timers (60). A returning master first asks the slave to stop (906), then takes
-//! these tables, and only then registers.
+//! this metadata, and only then registers.
 
 mod rule;
 mod sender;

@@ -12,10 +12,10 @@
 //! Therefore `topics.json`, `subscriptionGroup.json` and `users.json` may be newer than the index
 //! that is saved after them; a restart reads the entries behind this index again.
 //!
-//! Invariant: **applied to empty tables, the log gives the current tables**. So a new member needs
-//! nothing but the log. Each row knows the last entry that contains it ([`Tables`]), and retention
-//! keeps that entry. The leader appends a row again before the old entry holds up retention for
-//! long.
+//! Invariant: **applied to empty metadata, the log gives the current metadata**. So a new member
+//! needs nothing but the log. Each row knows the last entry that contains it ([`MetadataTables`]),
+//! and retention keeps that entry. The leader appends a row again before the old entry holds up
+//! retention for long.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
@@ -42,7 +42,7 @@ pub use ledger::{MetadataLedger, MetadataTables};
 
 /// Size of one entry, plus one row at most. One message between members carries about as much.
 const MAX_ENTRY_BYTES: u64 = 256 * 1024;
-/// A segment has room for at least this many entries of tables.
+/// A segment has room for at least this many entries of metadata.
 const MIN_ENTRIES_PER_SEGMENT: u64 = 8;
 /// Bytes of rows that are appended again at a time.
 const RENEW_BATCH_BYTES: u64 = 4 * MAX_ENTRY_BYTES;
@@ -52,14 +52,14 @@ const RENEW_BEHIND: u64 = 16;
 /// If a change is not applied within this time, its outcome is reported as unknown. Clients wait 3
 /// s.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval in which changed tables are saved, and rows are searched that have to be appended
+/// Interval in which changed metadata is saved, and rows are searched that have to be appended
 /// again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// The index is saved after this time, or after this many entries, even if the tables did not
+/// The index is saved after this time, or after this many entries, even if the metadata did not
 /// change. It limits how much a restart has to read.
 const INDEX_INTERVAL: Duration = Duration::from_secs(5);
 const INDEX_ENTRIES: u64 = 65_536;
-/// Limit of the wait for a flush of the log before the tables are saved.
+/// Limit of the wait for a flush of the log before the metadata is saved.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for checking a watermark, in case its change was not signalled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,7 +86,8 @@ enum MetadataApplyJob {
     Stop,
 }
 
-/// The tables of a member, between the broker's managers of topics, groups and users, and the log.
+/// The metadata of a member, between the broker's managers of topics, groups and users, and the
+/// log.
 pub struct ReplicatedMetadata {
     store: Arc<MessageStore>,
     files: MetadataFiles,
@@ -105,7 +106,7 @@ pub struct ReplicatedMetadata {
     kept_from: AtomicU64,
     jobs: mpsc::Sender<MetadataApplyJob>,
     threads: Mutex<MetadataThreads>,
-    /// The tables have changed since their files were written.
+    /// The metadata has changed since its files were written.
     topics_changed: AtomicBool,
     groups_changed: AtomicBool,
     users_changed: AtomicBool,
@@ -129,7 +130,7 @@ enum MetadataThreads {
     Ended,
 }
 
-/// Decides at which entry a member begins to read the tables from the log.
+/// Decides at which entry a member begins to read the metadata from the log.
 fn begin_from(
     saved: Option<&MetadataCheckpoint>,
     base: u64,
@@ -156,7 +157,7 @@ fn begin_from(
                 ..*saved
             }
         }
-        // The log was reset before the tables could be, or the files were replaced. The log
+        // The log was reset before the metadata could be, or the files were replaced. The log
         // contains all rows.
         Some(_) => MetadataCheckpoint {
             complete: true,
@@ -236,17 +237,17 @@ impl ReplicatedMetadata {
         self.ledger.lock().agreed = Arc::new(tables);
     }
 
-    /// The last entry that is applied to the tables.
+    /// The last entry that is applied to the metadata.
     pub(super) fn applied(&self) -> u64 {
         self.progress.borrow().applied
     }
 
-    /// The committed tables, as far as this member has applied them.
+    /// The committed metadata, as far as this member has applied it.
     pub fn committed_tables(&self) -> Arc<MetadataTables> {
         Arc::clone(self.ledger.lock().committed())
     }
 
-    /// The tables that this broker shows.
+    /// The metadata that this broker shows.
     pub(crate) fn visible_tables(&self) -> MetadataTables {
         self.ledger.lock().visible()
     }
@@ -285,7 +286,7 @@ impl ReplicatedMetadata {
         Ok(())
     }
 
-    /// Why the threads of the tables have stopped, if they have.
+    /// Why the metadata threads have stopped, if they have.
     pub(super) fn failure(&self) -> Option<String> {
         if self.failed.load(Ordering::Acquire) {
             self.failure.lock().clone()
@@ -324,7 +325,7 @@ impl ReplicatedMetadata {
         self.kept_from.load(Ordering::Acquire)
     }
 
-    /// Starts again with empty tables, because the log was reset and begins behind this index.
+    /// Starts again with empty metadata, because the log was reset and begins behind this index.
     pub(super) fn reset(&self, index: u64) {
         self.give(MetadataApplyJob::Anew(index));
     }
@@ -357,7 +358,7 @@ impl ReplicatedMetadata {
         self.users_changed.fetch_or(users, Ordering::SeqCst);
     }
 
-    /// Makes the broker show the committed tables with this member's own changes.
+    /// Makes the broker show the committed metadata with this member's own changes.
     fn restore(&self, broker: &BrokerState) {
         broker
             .metadata
@@ -424,7 +425,7 @@ impl ReplicatedMetadata {
         Ok(())
     }
 
-    /// Starts the thread that applies changes and the thread that saves the tables. `wake` is
+    /// Starts the thread that applies changes and the thread that saves the metadata. `wake` is
     /// called when [`ReplicatedMetadata::applied`] has moved.
     pub(super) fn start(
         self: &Arc<Self>,
@@ -690,7 +691,7 @@ impl MetadataApplier {
     }
 }
 
-/// The thread that saves the tables and appends rows again.
+/// The thread that saves the metadata and appends rows again.
 struct MetadataCheckpointer {
     tables: Arc<ReplicatedMetadata>,
     broker: Weak<BrokerState>,
@@ -727,12 +728,12 @@ impl MetadataCheckpointer {
         }
     }
 
-    /// Saves the tables if they have changed and their entries are flushed. Saves the index alone
+    /// Saves the metadata if it has changed and its entries are flushed. Saves the index alone
     /// every `every`.
     fn save(&mut self, broker: &BrokerState, every: Duration) {
         let tables = Arc::clone(&self.tables);
         let store = &tables.store;
-        // Read before the tables, which then contain at least these changes.
+        // Read before the metadata, which then contains at least these changes.
         let reached = tables.reached.load(Ordering::Acquire);
         let (agreed, changed, mut saved) = {
             let ledger = tables.ledger.lock();
@@ -755,7 +756,7 @@ impl MetadataCheckpointer {
         if !wanted && !far && self.saved_at.elapsed() < every {
             return;
         }
-        // The tables are saved only after their entries are flushed. Otherwise a power cut could
+        // The metadata is saved only after its entries are flushed. Otherwise a power cut could
         // take the entries, and only this member would have the change.
         let end = store.entry_end(saved.index).ok().flatten().unwrap_or(0);
         let written = store.wait_flushed(end, FLUSH_TIMEOUT)

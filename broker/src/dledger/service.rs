@@ -2,7 +2,7 @@
 //! out its decisions.
 //!
 //! Each loop handles messages, new frames and ticks, writes the log once, and then sends. If
-//! answers are waiting whose outcome became unknown, they are sent **before** the commit position
+//! responses are waiting whose outcome became unknown, they are sent **before** the commit position
 //! moves. Otherwise a client could get a success for a message whose place in the log was taken by
 //! a message of another leader.
 
@@ -882,7 +882,7 @@ impl RaftDriver {
         }
     }
 
-    /// Lets retention delete entries that are applied and not needed for the tables. When it has
+    /// Lets retention delete entries that are applied and not needed for the metadata. When it has
     /// deleted some, the member drops old configurations.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
         let needed = self

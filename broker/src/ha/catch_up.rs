@@ -54,7 +54,7 @@ fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the volume was empty when the file was written. Then the tables were lost, too, even if
+/// Whether the volume was empty when the file was written. Then the metadata was lost, too, even if
 /// a part of the log was copied back since.
 fn is_volume_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     is_empty(store) || fs::read(marker_path(config)).is_ok_and(|text| text == VOLUME_LOST)
@@ -129,7 +129,7 @@ pub(super) async fn run(node: &HaContext) {
         is_empty(&broker.store),
     );
     let volume_lost = is_volume_lost(config, &broker.store);
-    // Whether the tables of a slave were copied back.
+    // Whether the metadata of a slave was copied back.
     let mut tables = false;
     let patience = if role.sync && lost {
         Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
@@ -169,8 +169,8 @@ pub(super) async fn run(node: &HaContext) {
                 }
             }
         }
-        // Without the tables the master must not serve, because its slaves would copy its empty
-        // ones.
+        // Without the metadata the master must not serve, because its slaves would copy its empty
+        // state.
         if settled
             && lost
             && !tables

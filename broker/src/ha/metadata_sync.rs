@@ -1,4 +1,4 @@
-//! A slave's copies of its master's tables, and its knowledge whether the master answers.
+//! A slave's copies of its master's metadata, and its knowledge whether the master answers.
 //!
 //! As upstream's `SlaveSynchronize`, a slave asks its master in intervals for topics (21), groups
 //! (201), consumer offsets (43), delay offsets (45) and request modes (402), and a master of ours
@@ -49,16 +49,16 @@ pub(crate) const ALL_USERS: i32 = 21_004;
 pub(crate) const KNOWN_VERSION: &str = "knownVersion";
 pub(crate) const USERS_AFTER: &str = "usersAfter";
 
-/// Limit for one answer of the master.
+/// Limit for one response of the master.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Topics and groups rarely change and their tables are large, so only each third round asks for
+/// Topics and groups rarely change and their metadata is large, so only each third round asks for
 /// them.
 const METADATA_SYNC_ROUNDS: u32 = 3;
 /// Pause before the master is asked for unknown topics, so that many new topics cause only one
 /// request.
 const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
 /// A slave with messages waits this long for the comparison of its log with the master's before it
-/// copies tables.
+/// copies metadata.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit of the wait of a starting master for the offsets of its slaves.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -248,8 +248,8 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Refuses to copy from a master that is not serving yet: it may have lost its tables, and
-    /// copies them back from this slave. Also refuses a master whose log does not fit this one.
+    /// Refuses to copy from a master that is not serving yet: it may have lost its metadata, and
+    /// copies it back from this slave. Also refuses a master whose log does not fit this one.
     async fn may_copy(&self, master: &str) -> Result<(), String> {
         let broker = &self.broker;
         if broker.node.settings.raw.enable_dleger_commit_log {
@@ -395,7 +395,7 @@ async fn push_commits_to_master(
             queue_id,
             offset,
         } = commit;
-        // These tables are copies of the master's, and the master refuses offsets of unknown topics
+        // This metadata is a copy of the master's, and the master refuses offsets of unknown topics
         // and groups.
         if broker.metadata.groups.find(&group).is_none()
             || broker.metadata.topics.get(&topic).is_none()
@@ -569,7 +569,7 @@ pub(crate) async fn merge_slave_progress(
     }
 }
 
-/// Copies the tables of a slave back to a master that may have lost them. They are on disk when
+/// Copies the metadata of a slave back to a master that may have lost it. It is on disk when
 /// this returns. `whole`: the master's volume was lost.
 pub(crate) async fn recover_metadata(
     broker: &Arc<BrokerState>,

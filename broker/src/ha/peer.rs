@@ -204,7 +204,7 @@ pub(crate) fn exchange_ha_info(
                 );
             }
             // A stock master registers only when this slave copies its log. Its main address comes
-            // from the name servers later, because the tables of a master that returns are old.
+            // from the name servers later, because the metadata of a master that returns is old.
             broker.node.role.update(|now| {
                 if now.role == ReplicaRole::Slave && now.master.address.is_none() {
                     now.master.ha_address = Some(master.to_owned());

@@ -28,7 +28,8 @@ const MAX_READS: usize = 64;
 /// written.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Sends the responses right after a write. Answers whose position is not reached yet have to wait.
+/// Sends the responses right after a write. Responses whose position is not reached yet have to
+/// wait.
 pub struct AckWriter<'a> {
     broker: &'a BrokerState,
     marks: Watermarks,
@@ -120,7 +121,7 @@ pub fn is_worker() -> bool {
     TELLS.get()
 }
 
-/// Keeps the messages and answers of one socket read for the end of this thread's turn. Returns
+/// Keeps the messages and responses of one socket read for the end of this thread's turn. Returns
 /// false if this thread has no turns; then the caller must write the log.
 pub fn enqueue(
     broker: &Arc<BrokerState>,

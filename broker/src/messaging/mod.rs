@@ -1,5 +1,5 @@
 //! The rules for sends and pulls, and the batching of their writes and answers ([`group_commit`]).
-//! Functions here return data, not frames, with two exceptions for speed: answers to sends are
+//! Functions here return data, not frames, with two exceptions for speed: responses to sends are
 //! written from a prepared template, and pulls copy messages directly into their response.
 
 mod checkpoints;

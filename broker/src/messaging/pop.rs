@@ -32,7 +32,7 @@ use super::put::busy;
 use super::revive::PopRedelivery;
 use crate::request_error::RequestError;
 
-/// Most bytes of messages in one answer. A single message may be longer.
+/// Most bytes of messages in one response. A single message may be longer.
 const MAX_BYTES: usize = 1 << 20;
 /// A pop looks for messages for at least this time, also if its consumer does not wait for new
 /// ones.

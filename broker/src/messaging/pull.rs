@@ -38,7 +38,7 @@ thread_local! {
 #[derive(Default)]
 struct PullHeaderBuffer {
     bytes: BytesMut,
-    /// Its length without the digits of the numbers that differ from answer to answer.
+    /// Its length without the digits of the numbers that differ from response to response.
     rest: usize,
 }
 

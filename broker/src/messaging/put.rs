@@ -3,7 +3,7 @@
 //! frames; its results are data.
 //!
 //! A message is only appended to the log's memory here. The caller writes it together with the
-//! others of the same turn ([`super::turn`]).
+//! others of the same turn ([`super::group_commit`]).
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -524,7 +524,7 @@ impl<'a> MessageAppender<'a> {
             return (local, response_code::SUCCESS);
         }
         // As in upstream 4.9 (`HAService`): if no slave is close enough, the message is stored
-        // without waiting, and the answer says so.
+        // without waiting, and the response says so.
         if !self.broker.replicas.may_wait(self.config, end) {
             return (local, response_code::SLAVE_NOT_AVAILABLE);
         }

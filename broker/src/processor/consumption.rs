@@ -17,7 +17,7 @@ use super::handler::{ExtFieldAccess, HandlerResult, RequestError, ok, ok_json, o
 
 /// Separates topics in the `topicList` of GET_CONSUME_STATS.
 const TOPIC_LIST_SEPARATOR: char = ';';
-/// Most entries in one answer to QUERY_CONSUME_QUEUE, whatever the request asks for.
+/// Most entries in one response to QUERY_CONSUME_QUEUE, whatever the request asks for.
 const MAX_QUEUE_ENTRIES: i32 = 4096;
 
 /// GET_CONSUME_STATS (208). Reads timestamps of messages, so it may block.

@@ -88,7 +88,7 @@ pub struct ConnectionState {
     unannounced: Vec<(PendingAck, Arc<Topic>)>,
     /// Leases that were changed.
     changed: pop::PendingLeaseChanges,
-    /// Messages were appended and must be written with [`store::Store::drive`].
+    /// Messages were appended and must be written with [`store::MessageStore::drive`].
     driven: bool,
     permitted: access::CachedSendPermission,
 }
@@ -265,7 +265,7 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
 }
 
 /// Sends a successful response only when the changes since `before` are durable and the name
-/// servers know them. All other answers are sent at once.
+/// servers know them. All other responses are sent at once.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,

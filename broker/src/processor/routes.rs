@@ -130,7 +130,7 @@ impl RequestRoute {
         BY_CODE.get(&code).copied()
     }
 
-    /// Refuses a change on a slave, because the next copy of the master's tables would overwrite
+    /// Refuses a change on a slave, because the next copy of the master's metadata would overwrite
     /// it. The error names the master.
     pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();

@@ -1,5 +1,5 @@
 //! SEND_MESSAGE (10), SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320): translates requests for
-//! [`put`](crate::messaging::put) and its results into answers.
+//! [`put`](crate::messaging::put) and its results into responses.
 //!
 //! A message is appended to the log's memory while its request is read. [`finish`] then writes the
 //! messages of all requests of one socket read together, and sends the responses.

@@ -1,4 +1,4 @@
-//! Tables that slaves copy from their master, and the state of replication (upstream
+//! Metadata that slaves copy from their master, and the state of replication (upstream
 //! `AdminBrokerProcessor`).
 
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Start value of the monotonic clock. It is above zero, so that zero always means "long ago".
 const MONOTONIC_BEGIN: Duration = Duration::from_hours(24);
 
+/// The store's source of time, which tests can replace.
 pub trait Clock: Send + Sync + 'static {
     /// Milliseconds since the epoch, used as the records' store timestamp. For durations use
     /// [`Clock::monotonic`].
@@ -27,6 +28,7 @@ pub trait Clock: Send + Sync + 'static {
     }
 }
 
+/// The operating system's wall clock and monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

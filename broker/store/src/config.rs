@@ -3,13 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// When the log is synced to disk; upstream's `flushDiskType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushDiskType {
+    /// `SYNC_FLUSH`: as soon as possible, because sends wait for it.
     SyncFlush,
+    /// `ASYNC_FLUSH`: periodically, in the background.
     AsyncFlush,
 }
 
-/// Settings for the Raft log of a dledger group, in which every entry is a [`Frame`](crate::Frame).
+/// Settings for the Raft log of a dledger group, in which every entry is a
+/// [`RaftFrame`](crate::RaftFrame).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogConfig {
     /// The group has committed at least everything below this position. Queues show nothing beyond
@@ -31,6 +35,7 @@ pub struct StoreConfig {
     pub segment_size: u64,
     /// `mappedFileSizeConsumeQueue` in bytes, rounded up to a multiple of 20. Default: 6,000,000.
     pub consume_queue_file_size: u64,
+    /// When the log is synced to disk; upstream's `flushDiskType`.
     pub flush: FlushDiskType,
     /// `flushIntervalCommitLog`. Default: 500 ms.
     pub flush_interval: Duration,
@@ -99,6 +104,7 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
+    /// The default settings for a store in `root` (`storePathRootDir`).
     pub fn new(root: impl Into<PathBuf>) -> Self {
         const S: i64 = 1_000;
         const M: i64 = 60 * S;

@@ -4,13 +4,18 @@ use std::path::PathBuf;
 /// Why a store could not be opened, or why an operation on its files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
+    /// A file operation failed.
     #[error("{action} {path}")]
     Io {
+        /// The operation as a verb, such as `read` or `sync`.
         action: &'static str,
+        /// The file or directory that it was applied to.
         path: PathBuf,
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
+    /// Another process holds the store's lock file.
     #[error("the store {0} is in use by another process")]
     Locked(PathBuf),
     /// This broker does not support this kind of store. The text says which kind it is and what to
@@ -20,8 +25,10 @@ pub enum StoreError {
     /// The files contradict each other, and recovery cannot know which of them is right.
     #[error("{0}")]
     Damaged(String),
+    /// An argument or setting is invalid, or does not fit the state of the store.
     #[error("{0}")]
     Invalid(String),
+    /// The store accepts no writes at the moment.
     #[error(transparent)]
     NotWritable(#[from] NotWritableReason),
 }
@@ -60,12 +67,15 @@ pub enum NotWritableReason {
     /// disk.
     #[error("the store failed, restart the broker: {0}")]
     Poisoned(String),
+    /// [`crate::MessageStore::shutdown`] has been called.
     #[error("the store is shut down")]
     Shutdown,
 }
 
+/// Why an append was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
+    /// The store accepts no writes at the moment.
     #[error(transparent)]
     NotWritable(#[from] NotWritableReason),
     /// Flow control: the buffer for the end of the log is full, or too many bytes wait to be
@@ -76,15 +86,29 @@ pub enum PutError {
     /// moment.
     #[error("this member does not lead its group")]
     NotLeader,
+    /// The record exceeds the maximum message size or does not fit into a segment.
     #[error("record of {size} bytes exceeds {limit}")]
-    MessageTooLarge { size: usize, limit: usize },
+    MessageTooLarge {
+        /// Length of the whole record in bytes.
+        size: usize,
+        /// Largest allowed length in bytes.
+        limit: usize,
+    },
+    /// The topic's length, which exceeds 255 bytes.
     #[error("topic of {0} bytes exceeds 255")]
     TopicTooLong(usize),
+    /// The length of the properties, which exceeds 32,767 bytes.
     #[error("properties of {0} bytes exceed 32767")]
     PropertiesTooLong(usize),
+    /// The number of light queues has reached its limit.
     #[error("the message names a new light queue, and there are {0} already")]
     TooManyLightQueues(usize),
     /// `append_raw` was called with a position that is not the end of the log.
     #[error("append at {position}, but the log ends at {end}")]
-    WrongPosition { position: u64, end: u64 },
+    WrongPosition {
+        /// The log position that the caller gave.
+        position: u64,
+        /// The actual end of the log.
+        end: u64,
+    },
 }

@@ -4,6 +4,30 @@
 //! The crate uses no network and no async runtime. Only functions that say so block for long, for
 //! example `open`, `get_message_cold` and `shutdown`. The background threads belong to the
 //! [`MessageStore`].
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use store::{MessageStore, PutMessage, StoreConfig, SystemClock, TagsCode};
+//!
+//! let store = MessageStore::open(StoreConfig::new("store"), Arc::new(SystemClock))?;
+//! let queue = store.queue("orders", 0)?;
+//! let appended = store.append(&[PutMessage {
+//!     queue: &queue,
+//!     body: b"hello",
+//!     // ...
+//! #   flag: 0, sys_flag: 0, born_timestamp: 0, reconsume_times: 0,
+//! #   born_host: "127.0.0.1:50000".parse()?, store_host: "127.0.0.1:10911".parse()?,
+//! #   prepared_transaction_offset: 0, properties: b"", tags_code: TagsCode::Hash(0),
+//! #   unique_key: "", keys: "",
+//! }])?;
+//! store.drive(); // Writes what was appended.
+//! println!("stored at queue offset {}", appended.queue_offset);
+//! store.shutdown();
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod clock;
 mod commit_log;

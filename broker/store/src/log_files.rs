@@ -54,6 +54,10 @@ pub struct LogExtent {
 
 impl ReadOnlyCommitLog {
     /// `commit_log` is `storePathCommitLog`, or `storePathDLedgerCommitLog`, if it is set.
+    ///
+    /// # Errors
+    ///
+    /// If `root` cannot be listed or does not hold exactly one log of a supported kind.
     pub fn open(root: &Path, commit_log: Option<&Path>) -> Result<Self, StoreError> {
         let mut members = Vec::new();
         for entry in fs::read_dir(root).map_err(|e| StoreError::io("list", root, e))? {
@@ -107,6 +111,10 @@ impl ReadOnlyCommitLog {
 
     /// `committed` is a position up to which the log of a dledger group is known to be committed.
     /// The store itself may not know that yet. Any other log ignores it.
+    ///
+    /// # Errors
+    ///
+    /// If the files of the log cannot be listed or read.
     pub fn extent(&self, committed: u64) -> Result<LogExtent, StoreError> {
         let mut files = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
@@ -174,6 +182,10 @@ impl ReadOnlyCommitLog {
     }
 
     /// Reads a range that is within one file. Returns `None` if retention has deleted the file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read or ends before the range does.
     pub fn read(
         &self,
         segment_size: u64,
@@ -205,6 +217,10 @@ impl ReadOnlyCommitLog {
 
 /// Removes the messages that were stored after `until_ms` from a log that no broker uses and that
 /// ends at `end`. Also removes an incomplete message at the end. Returns the new end.
+///
+/// # Errors
+///
+/// If the log is damaged, or cannot be read, changed or synced.
 pub fn truncate_log(
     dir: &Path,
     segment_size: u64,
@@ -256,6 +272,10 @@ pub fn truncate_log(
 ///   of the new group.
 /// - Changes of the old group's members become empty entries. The new group has the members of its
 ///   own configuration.
+///
+/// # Errors
+///
+/// If the log is damaged, or cannot be read, changed or synced.
 pub fn init_dledger_group(
     dir: &Path,
     segment_size: u64,

@@ -34,17 +34,27 @@ pub enum AppendPriority {
 /// A message to append. `properties` and `body` are stored as they are.
 #[derive(Clone, Copy)]
 pub struct PutMessage<'a> {
+    /// The destination, from [`crate::MessageStore::queue`].
     pub queue: &'a Arc<ConsumeQueue>,
+    /// Application-defined value that the broker does not interpret.
     pub flag: i32,
     /// The store sets the bits 0x10 and 0x20, which say whether the two hosts are IPv6 addresses.
     pub sys_flag: i32,
+    /// Creation time by the producer's clock, in milliseconds since the epoch.
     pub born_timestamp: i64,
+    /// The producer's address as the broker saw it.
     pub born_host: SocketAddr,
+    /// Advertised address of the broker that stores the message.
     pub store_host: SocketAddr,
+    /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
+    /// Log position of the half message that this record concludes; otherwise 0.
     pub prepared_transaction_offset: i64,
+    /// The payload as the producer sent it.
     pub body: &'a [u8],
+    /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
+    /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
     pub tags_code: TagsCode,
     /// Value of the property UNIQ_KEY, or empty.
     pub unique_key: &'a str,
@@ -52,11 +62,14 @@ pub struct PutMessage<'a> {
     pub keys: &'a str,
 }
 
+/// Where one message of an append was placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendedRecord {
+    /// Byte position of the record in the commit log.
     pub phy_offset: u64,
     /// 0 for half messages and rollbacks of transactions, which are in no queue.
     pub queue_offset: i64,
+    /// Length of the whole record in bytes.
     pub size: u32,
 }
 
@@ -68,6 +81,7 @@ pub struct AppendResult {
     pub phy_offset: u64,
     /// Queue offset of the first record.
     pub queue_offset: i64,
+    /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
     /// Position after the last record.
     pub end: u64,
@@ -78,11 +92,17 @@ pub struct AppendResult {
 /// A record that became visible to consumers.
 #[derive(Clone)]
 pub struct MessageArrival {
+    /// The queue in which the record appeared.
     pub queue: Arc<ConsumeQueue>,
+    /// Position in the queue, counted in messages.
     pub queue_offset: i64,
+    /// Byte position of the record in the commit log.
     pub phy_offset: u64,
+    /// Length of the whole record in bytes.
     pub size: u32,
+    /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
     pub tags_code: i64,
+    /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
     /// False for half messages and rollbacks of transactions. They are in the log but in no queue,
     /// and listeners do not get them.

@@ -132,6 +132,7 @@ pub enum LastShutdown {
     PowerLost,
 }
 
+/// Which end of a run of equal timestamps a search by time returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BoundaryType {
     /// First offset whose store timestamp is not before the given time, or the maximum offset.
@@ -141,32 +142,49 @@ pub enum BoundaryType {
     Upper,
 }
 
+/// The records that a lookup by key found, and how far the index reaches.
 #[derive(Clone, Debug, Default)]
 pub struct QueryMessageResult {
     /// Complete records, newest first.
     pub records: Vec<Bytes>,
-    /// Store timestamp and position of the last indexed record.
+    /// Store timestamp of the last indexed record.
     pub index_last_update_timestamp: i64,
+    /// Log position of the last indexed record.
     pub index_last_update_phy_offset: i64,
 }
 
+/// A snapshot of the store's statistics. Counters start at 0 when the store is opened.
 #[derive(Clone, Debug, Default)]
 pub struct StoreStats {
     /// Used fraction (0 to 1) of the disks that contain the commit log and the consume queues.
     pub commit_log_disk_ratio: f64,
+    /// Used fraction (0 to 1) of the disk with the consume queues.
     pub consume_queue_disk_ratio: f64,
+    /// Capacity of the commit log's file system.
     pub disk_total_bytes: u64,
+    /// Available space on the commit log's file system.
     pub disk_free_bytes: u64,
+    /// Written bytes that are not yet visible to consumers.
     pub dispatch_behind_bytes: u64,
+    /// Number of messages appended.
     pub put_message_times: u64,
+    /// Total size of the appended records.
     pub put_message_bytes: u64,
+    /// Number of rejected appends.
     pub put_message_failed_times: u64,
+    /// Reads that returned messages.
     pub get_found_times: u64,
+    /// Reads that returned no message.
     pub get_miss_times: u64,
+    /// Messages returned by all reads.
     pub get_transferred_messages: u64,
+    /// Written bytes that are not yet synced to disk.
     pub unflushed_bytes: u64,
+    /// Number of consume queues.
     pub queues: usize,
+    /// Size of the memory buffer for the end of the log.
     pub ring_bytes: usize,
+    /// When the store was opened, in milliseconds since the epoch.
     pub boot_timestamp: i64,
     /// Number of records that recovery read.
     pub recovered_records: u64,
@@ -212,7 +230,9 @@ struct BackgroundSignals {
     stop: AtomicBool,
 }
 
+/// Called with the current positions when a watermark advances.
 pub type WatermarkListener = Box<dyn Fn(Watermarks) + Send + Sync>;
+/// Called with the records that have just become visible to consumers.
 pub type ArrivalListener = Box<dyn Fn(&[MessageArrival]) + Send + Sync>;
 /// Returns whether a part of the log may be deleted. Called by the thread that deletes files.
 pub type DeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
@@ -220,6 +240,7 @@ pub type DeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
 struct StoreDirLock(#[expect(dead_code, reason = "the open file keeps the lock")] File);
 
+/// The commit log with its consume queues and index; upstream's `DefaultMessageStore`.
 pub struct MessageStore {
     pub(crate) config: StoreConfig,
     pub(crate) live: DynamicConfig,
@@ -309,6 +330,10 @@ struct CheckpointState {
 impl MessageStore {
     /// Opens a store: locks its directory, refuses unsupported kinds, recovers the content and
     /// starts the background threads.
+    ///
+    /// # Errors
+    ///
+    /// If the store is locked, unsupported, damaged or misconfigured, or on an I/O error.
     pub fn open(
         config: StoreConfig,
         clock: Arc<dyn Clock>,
@@ -317,6 +342,10 @@ impl MessageStore {
     }
 
     /// Like [`MessageStore::open`], with other file operations for tests.
+    ///
+    /// # Errors
+    ///
+    /// If the store is locked, unsupported, damaged or misconfigured, or on an I/O error.
     pub fn open_with_disk(
         config: StoreConfig,
         clock: Arc<dyn Clock>,
@@ -507,12 +536,17 @@ impl MessageStore {
         Ok(())
     }
 
+    /// The settings from the time of opening, without later dynamic changes.
     pub fn config(&self) -> &StoreConfig {
         &self.config
     }
 
     /// Returns a queue and creates it if needed. The first access after a start reads the queue's
     /// files.
+    ///
+    /// # Errors
+    ///
+    /// If the queue is invalid, cannot be loaded or exceeds the limit of light queues.
     pub fn queue(&self, topic: &str, queue_id: i32) -> Result<Arc<ConsumeQueue>, StoreError> {
         let limit = self.config.max_light_queues;
         if is_light_queue(topic)
@@ -556,30 +590,37 @@ impl MessageStore {
         self.queues.topics_except(leave_out)
     }
 
+    /// The ids of a topic's queues; empty for an unknown topic.
     pub fn queues_of(&self, topic: &str) -> Vec<i32> {
         self.queues.queues_of(topic)
     }
 
+    /// End position of the log, including bytes that are still only in memory.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
     }
 
+    /// Position up to which the log is written to its files, though not necessarily synced.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
 
+    /// Position up to which the log is synced to disk.
     pub fn flushed(&self) -> u64 {
         self.flushed.load(Ordering::Acquire)
     }
 
+    /// Position up to which records are visible to consumers.
     pub fn confirm_offset(&self) -> u64 {
         self.confirm.load(Ordering::Acquire)
     }
 
+    /// Position of the oldest byte that the log still has.
     pub fn min_phy_offset(&self) -> u64 {
         self.log.min()
     }
 
+    /// A snapshot of the log's positions that preserves their order.
     pub fn watermarks(&self) -> Watermarks {
         // Read the lowest position first. The positions only rise, so the result has the documented
         // order.
@@ -612,6 +653,7 @@ impl MessageStore {
         assert!(w.written >= w.confirm, "{w:?}");
     }
 
+    /// Chooses what advances the confirm offset from its current position.
     pub fn set_confirm(&self, confirm: ConfirmMode) {
         self.confirm_limit
             .store(self.confirm_offset(), Ordering::Release);
@@ -697,6 +739,11 @@ impl MessageStore {
         self.poison.lock().clone()
     }
 
+    /// Checks whether the store accepts new messages.
+    ///
+    /// # Errors
+    ///
+    /// If the store is shut down or has failed, or the disk is full.
     pub fn writable(&self) -> Result<(), NotWritableReason> {
         if self.closed.load(Ordering::Acquire) {
             return Err(NotWritableReason::Shutdown);
@@ -725,12 +772,20 @@ impl MessageStore {
     }
 
     /// Whether the topic has a record at or after this position of the log.
+    ///
+    /// # Errors
+    ///
+    /// If the topic's queues cannot be read.
     pub fn topic_has_records_from(&self, topic: &str, position: u64) -> Result<bool, StoreError> {
         Ok(self.confirm_offset() > position
             && self.queues.topic_has_records_from(topic, position)?)
     }
 
     /// Deletes the queues of a topic. Its records stay in the log until retention deletes them.
+    ///
+    /// # Errors
+    ///
+    /// If the checkpoint cannot be saved or the files cannot be removed.
     pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         // First save that no queues are expected. Otherwise, after a crash in between, the next
         // start would treat the deleted queues as missing.
@@ -759,6 +814,7 @@ impl MessageStore {
         removed
     }
 
+    /// Reads the counters and asks the file system for the disk usage.
     pub fn stats(&self) -> StoreStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let log = self.disk.usage(self.log.dir());

@@ -92,10 +92,13 @@ impl TimerRecordKind {
 pub struct TimerUnit {
     /// `TIMER_OUT_MS`.
     pub due_ms: i64,
+    /// Byte position of the record in the commit log.
     pub phy_offset: u64,
+    /// Length of the whole record in bytes.
     pub size: u32,
     /// Java's `String.hashCode` of the real topic.
     pub topic_hash: i32,
+    /// What the record means for the timer.
     pub kind: TimerRecordKind,
 }
 
@@ -228,6 +231,10 @@ pub struct TimerIndex {
 
 impl TimerIndex {
     /// Opens the directory. Messages that are due before `from_ms` are already delivered.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be created, read or cleaned up.
     pub fn open(dir: PathBuf, from_ms: i64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let mut index = Self {
@@ -259,6 +266,10 @@ impl TimerIndex {
     }
 
     /// Removes all units.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be deleted.
     pub fn clear(&mut self) -> io::Result<()> {
         for begin in std::mem::take(&mut self.spans).into_keys() {
             fs::remove_file(self.path(begin))?;
@@ -303,6 +314,10 @@ impl TimerIndex {
     }
 
     /// Adds units. They survive `kill -9` at once, and a power cut after [`Self::sync`].
+    ///
+    /// # Errors
+    ///
+    /// If an index file cannot be opened or written.
     pub fn add(&mut self, units: &[TimerUnit]) -> io::Result<()> {
         let mut by_span: BTreeMap<i64, Vec<&TimerUnit>> = BTreeMap::new();
         for unit in units {
@@ -335,6 +350,10 @@ impl TimerIndex {
     }
 
     /// Syncs all added units to disk.
+    ///
+    /// # Errors
+    ///
+    /// If syncing fails; the data may then be lost.
     pub fn sync(&mut self) -> io::Result<()> {
         let dirty: Vec<i64> = self
             .spans
@@ -366,6 +385,10 @@ impl TimerIndex {
 
     /// Removes and returns the units that are due first, if this is not after `until`: their time,
     /// and the units in the order of the log without duplicates.
+    ///
+    /// # Errors
+    ///
+    /// If an index file cannot be read.
     pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerUnit>)>> {
         loop {
             if let Some(slot) = self.near.first_entry() {
@@ -412,6 +435,10 @@ impl TimerIndex {
     }
 
     /// Removes all units that are due before `until`. New units may be added there afterwards.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, written or deleted.
     pub fn remove_before(&mut self, until: i64) -> io::Result<()> {
         self.delete_files_before(until)?;
         let Some(mut span) = self.spans.remove(&bucket_of(until)) else {
@@ -432,12 +459,20 @@ impl TimerIndex {
 
     /// Removes units that are due before `until` from memory, because another broker delivered
     /// them.
+    ///
+    /// # Errors
+    ///
+    /// If an index file cannot be read.
     pub fn skip_until(&mut self, until: i64) -> io::Result<()> {
         while self.take_due(until - 1)?.is_some() {}
         Ok(())
     }
 
     /// Deletes the files of periods that end before `until`.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be deleted.
     pub fn delete_files_before(&mut self, until: i64) -> io::Result<()> {
         while let Some((&begin, _)) = self.spans.first_key_value() {
             if begin + BUCKET_MS > until {
@@ -461,6 +496,10 @@ impl TimerIndex {
     }
 
     /// Calls `each` with the units that are not due before `from_ms`, without duplicates.
+    ///
+    /// # Errors
+    ///
+    /// If an index file cannot be read, or `each` fails.
     pub fn for_each(
         &self,
         from_ms: i64,
@@ -480,6 +519,10 @@ impl TimerIndex {
 
     /// The units that are not due before `from_ms`, whose records are in this part of the log and
     /// were not copied elsewhere.
+    ///
+    /// # Errors
+    ///
+    /// If an index file cannot be read.
     pub fn only_in(&self, from_ms: i64, log: Range<u64>) -> io::Result<Vec<TimerUnit>> {
         let mut found = Vec::new();
         for (begin, span) in self.spans.range(bucket_of(from_ms)..) {

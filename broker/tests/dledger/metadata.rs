@@ -1,5 +1,5 @@
 //! Topics, groups and users: every later leader knows all acknowledged changes, and all members
-//! have the same tables.
+//! have the same metadata.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -86,7 +86,7 @@ impl MetadataOperation {
 
 type MetadataRows = BTreeMap<String, i32>;
 
-/// The tables of a broker, without the rows that every broker creates itself.
+/// The metadata of a broker, without the rows that every broker creates itself.
 async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
     let topics = admin.topic_configs(address).await.ok()?;
     let groups = admin.subscription_groups(address).await.ok()?;
@@ -171,7 +171,7 @@ impl DLedgerCluster {
         .await;
     }
 
-    /// Waits until all running members have the same tables as this one.
+    /// Waits until all running members have the same metadata as this one.
     async fn all_alike(&self, as_this: usize) -> MetadataRows {
         let mut rows_there = None;
         until("all members have the same tables", async || {
@@ -483,7 +483,8 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     cluster.nodes[lost].start();
     cluster.all_sure().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
-    // The tables that it learned from the log must be complete, so that it can replace the leader.
+    // The metadata that it learned from the log must be complete, so that it can replace the
+    // leader.
     cluster.nodes[leader].kill();
     let next = cluster.taking().await;
     assert_eq!(

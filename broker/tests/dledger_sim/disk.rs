@@ -30,7 +30,7 @@ pub(crate) struct SimDisk {
     pub(crate) written: u64,
     pub(crate) flushed: u64,
     pub(crate) state: Option<Vec<u8>>,
-    /// The tables as they were last saved.
+    /// The metadata as it was last saved.
     pub(crate) tables: Option<PersistedMetadata>,
     /// With SYNC_FLUSH only flushed entries count.
     pub(crate) sync: bool,

@@ -1,5 +1,5 @@
 //! Topics and groups among the entries of the log: every later leader knows the committed changes,
-//! and all members have the same tables.
+//! and all members have the same metadata.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ const BEHIND: u64 = 4 * disk::SEGMENT;
 /// Bytes of rows that are appended again at a time.
 const AT_ONCE: u64 = 600;
 
-/// The tables on a member's disk, beside its log.
+/// The metadata on a member's disk, beside its log.
 #[derive(Clone, Debug)]
 pub(crate) struct PersistedMetadata {
     saved: MetadataCheckpoint,
     tables: MetadataTables,
 }
 
-/// A member's tables in memory.
+/// A member's metadata in memory.
 #[derive(Default)]
 pub(crate) struct InMemoryMetadata {
     pub(crate) ledger: MetadataLedger,
@@ -36,7 +36,8 @@ pub(crate) struct InMemoryMetadata {
     waiting: Vec<u64>,
 }
 
-/// The expected tables: one number for each row's name, computed independently of the tested code.
+/// The expected metadata: one number for each row's name, computed independently of the tested
+/// code.
 type MetadataModel = BTreeMap<String, i32>;
 
 fn apply(model: &mut MetadataModel, changes: &MetadataChanges) {
@@ -72,7 +73,7 @@ pub(crate) struct CommittedChanges {
 }
 
 impl CommittedChanges {
-    /// The expected tables after this entry.
+    /// The expected metadata after this entry.
     fn at(&self, index: u64) -> MetadataModel {
         let mut model = MetadataModel::new();
         for (_, changes) in self.changes.range(..=index) {
@@ -83,7 +84,7 @@ impl CommittedChanges {
 }
 
 impl Simulation {
-    /// Loads the tables when the member starts. Returns their index.
+    /// Loads the metadata when the member starts. Returns its index.
     pub(crate) fn load_tables(&mut self, id: u64) -> u64 {
         let node = self.node(id);
         let disk = node.disk.borrow();
@@ -108,7 +109,7 @@ impl Simulation {
         applied
     }
 
-    /// Saves the tables, if the entries that they came from are flushed.
+    /// Saves the metadata, if the entries that it came from are flushed.
     pub(crate) fn save_tables(&mut self, id: u64) {
         let node = self.node(id);
         let ledger = &node.known.ledger;
@@ -245,7 +246,7 @@ impl Simulation {
         true
     }
 
-    /// Checks that the member shows the committed tables and its own later changes, and nothing
+    /// Checks that the member shows the committed metadata and its own later changes, and nothing
     /// else.
     fn check_shown(&self, id: u64) {
         let node = &self.nodes[&id];
@@ -264,7 +265,7 @@ impl Simulation {
         );
     }
 
-    /// Applies the output of a call to the member's tables, in the same order as a broker.
+    /// Applies the output of a call to the member's metadata, in the same order as a broker.
     pub(crate) fn settle_tables(
         &mut self,
         id: u64,
@@ -317,8 +318,8 @@ impl Simulation {
         }
     }
 
-    /// Checks that all members have the same tables at the same index. A member whose log was reset
-    /// has them when all rows have arrived.
+    /// Checks that all members have the same metadata at the same index. A member whose log was
+    /// reset has it when all rows have arrived.
     fn check_tables(&mut self, id: u64) {
         let known = &self.nodes[&id].known;
         let wanted = self.agreed.at(known.ledger.applied());
@@ -331,7 +332,7 @@ impl Simulation {
         self.node(id).known.partial &= !same;
     }
 
-    /// Checks that a leader has complete tables, with all changes that earlier leaders
+    /// Checks that a leader has complete metadata, with all changes that earlier leaders
     /// acknowledged.
     pub(crate) fn check_leads_tables(&self, id: u64) {
         let known = &self.nodes[&id].known;

@@ -79,7 +79,7 @@ impl ActingMasterCluster {
         broker
     }
 
-    /// Waits until the slave has the log and all tables of its master.
+    /// Waits until the slave has the log and all metadata of its master.
     async fn copied(&self, master: &Broker, slave: &Broker) {
         until("the slave has the log", || level(master, slave)).await;
         let copied = slave.state.copies.last_sync_ms();

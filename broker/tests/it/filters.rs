@@ -183,7 +183,7 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     const MESSAGES: usize = 12_000;
     for number in 0..MESSAGES {
         let request = order(number, &[7; 300]);
-        // One answer in 512 keeps the sender from running ahead.
+        // One response in 512 keeps the sender from running ahead.
         if number % 512 == 0 {
             client.call(request).await;
         } else {

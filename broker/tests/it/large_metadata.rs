@@ -164,7 +164,7 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
     with_topics(&dir.path().join("a"), MANY);
     let master = start(small(&dir.path().join("a"))).await;
     for n in 0..MANY {
-        // The offsets need more than one answer of request 43.
+        // The offsets need more than one response to request 43.
         for queue in 0..24 {
             master
                 .state

@@ -1,5 +1,5 @@
-//! Directories of earlier brokers whose tables do not fit their log, or whose topics need another
-//! kind of storage.
+//! Directories of earlier brokers whose metadata does not fit their log, or whose topics need
+//! another kind of storage.
 
 use std::fs;
 use std::path::Path;

@@ -24,7 +24,7 @@ pub(crate) const DELAY_LEVEL: i32 = 2;
 /// JVMs start slowly on a small machine. A wait fails only when no scenario has sent or received a
 /// message for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Limit for one answer of a busy server.
+/// Limit for one response of a busy server.
 const ANSWER: Duration = Duration::from_secs(60);
 
 const JVM: &[&str] = &[

@@ -883,6 +883,10 @@ const EXTENSION_KEY_MARKER: &str = "RocketCluster's own key";
 
 impl BrokerConfig {
     /// Sets one key from text.
+    ///
+    /// # Errors
+    ///
+    /// If a value is invalid or enables an unsupported feature.
     pub fn set(
         &mut self,
         from: ConfigSource,
@@ -923,6 +927,10 @@ impl BrokerConfig {
     }
 
     /// Sets the keys of a file. Returns warnings for the user.
+    ///
+    /// # Errors
+    ///
+    /// If the file is malformed or one of its settings is refused.
     pub fn apply_file(
         &mut self,
         path: &Path,
@@ -974,6 +982,10 @@ impl BrokerConfig {
     }
 
     /// Applies `ROCKETMQ_<KEY>` variables.
+    ///
+    /// # Errors
+    ///
+    /// If a value is invalid or enables an unsupported feature.
     pub fn apply_environment(
         &mut self,
         environment: impl Fn(&str) -> Option<String>,
@@ -1053,6 +1065,10 @@ pub fn parse_delay_levels(text: &str) -> Option<Vec<Duration>> {
 
 /// Changes some keys in the text of a file. The last line of a key is replaced; other lines and
 /// comments are kept.
+///
+/// # Errors
+///
+/// If `text` is not a valid properties file.
 pub fn merge_file<'a>(
     text: &[u8],
     changes: impl IntoIterator<Item = (&'a str, &'a str)>,

@@ -1,5 +1,15 @@
 //! Configuration in the forms that Apache RocketMQ's servers accept: [`properties`] files, command
 //! lines ([`jvm_args`]) and Java [`system_properties`].
+//!
+//! ```
+//! use config::properties::Properties;
+//!
+//! let file = Properties::parse(b"# broker.conf\nbrokerName = broker-a\n")?;
+//! assert_eq!(file.get("brokerName"), Some("broker-a"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod broker;
 pub mod jvm_args;

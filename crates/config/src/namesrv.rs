@@ -56,18 +56,24 @@ const NOT_UPDATABLE: &[&str] = &[
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: expected {expected}, found `{found}`")]
 pub struct InvalidConfigValue {
+    /// The key's name as it is written in a file.
     pub key: &'static str,
+    /// Description of what would have been accepted.
     pub expected: &'static str,
+    /// The rejected text.
     pub found: String,
 }
 
 /// Why UPDATE_NAMESRV_CONFIG (318) was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigUpdateError {
+    /// The request names a key that must not be changed remotely.
     #[error("Can not update config in black list.")]
     BlackListed,
+    /// This key cannot change while the server runs.
     #[error("{0} takes effect only at start: change the file and restart the name server")]
     Static(String),
+    /// A key does not accept its value.
     #[error(transparent)]
     Invalid(#[from] InvalidConfigValue),
 }
@@ -131,31 +137,48 @@ impl fmt::Display for ConfigWarning {
 /// Why a configuration cannot be used, as one line for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum NamesrvConfigError {
+    /// A file could not be opened or read.
     #[error("cannot read {path}: {source}")]
     Unreadable {
+        /// The configuration file.
         path: PathBuf,
+        /// The operating system's error.
         source: std::io::Error,
     },
+    /// The file is not in Java's properties format.
     #[error("{path}: {source}")]
     Syntax {
+        /// The configuration file.
         path: PathBuf,
+        /// The line and the kind of the syntax error.
         source: properties::PropertiesParseError,
     },
+    /// The file has an invalid value.
     #[error("{path}, line {line}: {source}")]
     InFile {
+        /// The configuration file.
         path: PathBuf,
+        /// First line of the entry, counted from 1.
         line: usize,
+        /// The key and the value that it rejected.
         source: InvalidConfigValue,
     },
+    /// An environment variable has an invalid value.
     #[error("environment variable {name}: {source}")]
     InEnvironment {
+        /// The variable, `ROCKETMQ_<KEY>`.
         name: String,
+        /// The key and the value that it rejected.
         source: InvalidConfigValue,
     },
 }
 
 impl NamesrvConfig {
     /// Sets one key; `Ok(false)` when there is no such key.
+    ///
+    /// # Errors
+    ///
+    /// If the key does not accept the value.
     pub fn set(&mut self, name: &str, value: &str) -> Result<bool, InvalidConfigValue> {
         match find_key(name) {
             Some(key) if !(key.set)(self, value) => Err(InvalidConfigValue {
@@ -173,6 +196,10 @@ impl NamesrvConfig {
     }
 
     /// Loads the defaults, then the file, then the environment; a later source wins.
+    ///
+    /// # Errors
+    ///
+    /// If the file is unreadable or malformed, or a setting is invalid.
     pub fn load(
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
@@ -245,6 +272,10 @@ impl NamesrvConfig {
     }
 
     /// Applies request 318: either all of it or nothing. Unknown keys are returned as warnings.
+    ///
+    /// # Errors
+    ///
+    /// If a key is blacklisted, needs a restart or does not accept its value.
     pub fn updated(
         &self,
         properties: &Properties,

@@ -11,8 +11,11 @@ use std::fmt::Write as _;
 /// A `key = value` with the number of its first line (counted from 1), for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Property {
+    /// The text before the separator, with escapes resolved.
     pub key: String,
+    /// The text after the separator, with escapes and continuation lines resolved.
     pub value: String,
+    /// First line of the entry, counted from 1.
     pub line: usize,
 }
 
@@ -20,7 +23,9 @@ pub struct Property {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
 pub struct PropertiesParseError {
+    /// First line of the entry, counted from 1.
     pub line: usize,
+    /// What is wrong, as a phrase for the user.
     pub reason: &'static str,
 }
 
@@ -31,6 +36,11 @@ pub struct Properties {
 }
 
 impl Properties {
+    /// Parses UTF-8, or ISO-8859-1 if the bytes are not valid UTF-8.
+    ///
+    /// # Errors
+    ///
+    /// If an escape sequence is malformed.
     pub fn parse(bytes: &[u8]) -> Result<Self, PropertiesParseError> {
         let text = match std::str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
@@ -62,6 +72,7 @@ impl Properties {
         Ok(Self { entries })
     }
 
+    /// The value of a case-sensitive key.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.entries
             .iter()
@@ -69,10 +80,12 @@ impl Properties {
             .map(|p| p.value.as_str())
     }
 
+    /// The entries with their line numbers.
     pub fn iter(&self) -> impl Iterator<Item = &Property> {
         self.entries.iter()
     }
 
+    /// Whether the text had nothing but comments and blank lines.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -46,8 +46,10 @@ const TLS_PREFIX: &str = "tls.";
 /// JVM options that cannot be read, and so might hide a property that must take effect.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JvmOptionsError {
+    /// The named variable has an unclosed quote.
     #[error("{0} has a quote that is not closed")]
     Quote(&'static str),
+    /// An option refers to a file of further options: its source, and the option.
     #[error(
         "{0}: {1}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT"
     )]
@@ -64,7 +66,7 @@ impl SystemProperties {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// See [`JvmOptionsError`].
     pub fn from_environment(
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<(Self, Vec<String>), JvmOptionsError> {

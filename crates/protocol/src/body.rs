@@ -41,6 +41,7 @@ macro_rules! names {
             }
 
             impl $name {
+                /// The name as it is written in JSON.
                 pub fn as_str(self) -> &'static str {
                     match self { $(Self::$variant => $text,)* Self::Unknown => "UNKNOWN" }
                 }
@@ -74,6 +75,7 @@ pub struct UserInfo {
     /// `Super` or `Normal`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_type: Option<String>,
+    /// Identifies the user; sent as `AccessKey` in signed requests.
     pub username: String,
 }
 
@@ -86,19 +88,23 @@ impl fmt::Debug for UserInfo {
 bodies! {
     /// The permissions of a user of 5.3 (requests 3006 to 3010).
     AclInfo {
+        /// One for each policy type.
         policies: Vec<PolicyInfo>,
         /// `User:` and a user's name.
         #[serde(skip_serializing_if = "Option::is_none")]
         subject: Option<String>,
     }
 
+    /// The rules of one policy type within an [`AclInfo`].
     PolicyInfo {
+        /// One rule for each resource.
         entries: Vec<PolicyEntryInfo>,
         /// `Custom`, or `Default` for entries that count only if no custom one matches.
         #[serde(skip_serializing_if = "Option::is_none")]
         policy_type: Option<String>,
     }
 
+    /// A rule that allows or denies actions on a resource.
     PolicyEntryInfo {
         /// `All`, `Pub`, `Sub`, `Create`, `Update`, `Delete`, `Get`, `List`.
         actions: Vec<String>,
@@ -113,32 +119,49 @@ bodies! {
 }
 
 names! {
+    /// How a consumer fetches: pull (actively), push (passively) or POP.
     ConsumeType {
+        /// The application pulls.
         ConsumeActively = "CONSUME_ACTIVELY",
+        /// The client library pulls and calls a listener (push consumer).
         #[default]
         ConsumePassively = "CONSUME_PASSIVELY",
+        /// Messages are leased and acknowledged individually.
         ConsumePop = "CONSUME_POP",
     }
 
+    /// Whether each member of a group gets all messages, or the members share them.
     MessageModel {
+        /// Every member gets every message.
         Broadcasting = "BROADCASTING",
+        /// Each message goes to one member.
         #[default]
         Clustering = "CLUSTERING",
     }
 
+    /// Whether a topic's messages carry one tag or several.
     TopicFilterType {
+        /// At most one tag per message.
         #[default]
         SingleTag = "SINGLE_TAG",
+        /// Messages get the `MULTI_TAGS` flag.
         MultiTag = "MULTI_TAG",
     }
 
+    /// Where a group without a stored offset starts.
     ConsumeFromWhere {
+        /// At the end of the queue.
         #[default]
         ConsumeFromLastOffset = "CONSUME_FROM_LAST_OFFSET",
+        /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
         ConsumeFromLastOffsetAndFromMinWhenBootFirst = "CONSUME_FROM_LAST_OFFSET_AND_FROM_MIN_WHEN_BOOT_FIRST",
+        /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
         ConsumeFromMinOffset = "CONSUME_FROM_MIN_OFFSET",
+        /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
         ConsumeFromMaxOffset = "CONSUME_FROM_MAX_OFFSET",
+        /// At the oldest message.
         ConsumeFromFirstOffset = "CONSUME_FROM_FIRST_OFFSET",
+        /// At the client's `consumeTimestamp`.
         ConsumeFromTimestamp = "CONSUME_FROM_TIMESTAMP",
     }
 }
@@ -147,12 +170,16 @@ names! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MessageQueue {
+    /// Full topic name, including any namespace or retry prefix.
     pub topic: String,
+    /// The `brokerName` that a master and its slaves share.
     pub broker_name: String,
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
 }
 
 impl MessageQueue {
+    /// Names a queue, without checking that it exists.
     pub fn new(topic: impl Into<String>, broker_name: impl Into<String>, queue_id: i32) -> Self {
         Self {
             topic: topic.into(),
@@ -254,8 +281,11 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DataVersion {
+    /// Incremented by every change.
     pub counter: i64,
+    /// Version of the broker's state machine in 5.x; 0 if absent.
     pub state_version: i64,
+    /// Time of the last change, in milliseconds since the epoch.
     pub timestamp: i64,
 }
 
@@ -269,20 +299,30 @@ impl DataVersion {
 
 /// Permission bits of a topic or a broker.
 pub const PERM_INHERIT: i32 = 1;
+/// Producers may send.
 pub const PERM_WRITE: i32 = 2;
+/// Consumers may read.
 pub const PERM_READ: i32 = 4;
 
 /// Settings of a topic on one broker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopicConfig {
+    /// Attributes of 5.x, such as `message.type`; in updates, `+key` sets and `-key` removes.
     pub attributes: BTreeMap<String, String>,
+    /// Whether the topic is marked as ordered.
     pub order: bool,
+    /// Bit set of [`PERM_READ`], [`PERM_WRITE`] and the other permission bits.
     pub perm: i32,
+    /// Consumers read the queues with ids below this number.
     pub read_queue_nums: i32,
+    /// Whether messages carry one tag or several.
     pub topic_filter_type: TopicFilterType,
+    /// Full topic name, including any namespace or retry prefix.
     pub topic_name: String,
+    /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
     pub topic_sys_flag: i32,
+    /// Producers send to the queues with ids below this number.
     pub write_queue_nums: i32,
 }
 
@@ -302,6 +342,7 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
+    /// A topic with `queue_nums` read and write queues, and otherwise the defaults.
     pub fn new(topic_name: impl Into<String>, queue_nums: i32, perm: i32) -> Self {
         Self {
             topic_name: topic_name.into(),
@@ -312,10 +353,12 @@ impl TopicConfig {
         }
     }
 
+    /// Whether [`PERM_READ`] is set.
     pub fn readable(&self) -> bool {
         self.perm & PERM_READ != 0
     }
 
+    /// Whether [`PERM_WRITE`] is set.
     pub fn writable(&self) -> bool {
         self.perm & PERM_WRITE != 0
     }
@@ -334,21 +377,36 @@ impl TopicConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionGroupConfig {
+    /// Attributes of 5.x; in updates, `+key` sets and `-key` removes.
     pub attributes: BTreeMap<String, String>,
+    /// The broker to pull from while the group keeps up; 0 is the master.
     pub broker_id: i64,
+    /// Whether members may consume in broadcasting mode.
     pub consume_broadcast_enable: bool,
+    /// If false, the group's pulls are refused.
     pub consume_enable: bool,
+    /// Legacy switch of upstream for starting at the oldest message.
     pub consume_from_min_enable: bool,
+    /// Whether the group consumes in FIFO order (5.x).
     pub consume_message_orderly: bool,
+    /// Time allowed for consuming one message, in minutes.
     pub consume_timeout_minute: i32,
+    /// Name of the consumer group, including any namespace.
     pub group_name: String,
+    /// Upstream's `GroupRetryPolicy`: the delays between retries.
     pub group_retry_policy: serde_json::Value,
+    /// Flag bits of the consumer group (5.x); usually 0.
     pub group_sys_flag: i32,
+    /// Whether members are told to rebalance when one joins or leaves.
     pub notify_consumer_ids_changed_enable: bool,
+    /// Retries before a message goes to the dead-letter queue.
     pub retry_max_times: i32,
+    /// Number of queues of the group's retry topic.
     pub retry_queue_nums: i32,
+    /// Array of upstream's `SimpleSubscriptionData`, kept as JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subscription_data_set: Option<serde_json::Value>,
+    /// Id of the broker to pull from when the group lags far behind.
     pub which_broker_when_consume_slowly: i64,
 }
 
@@ -375,6 +433,7 @@ impl Default for SubscriptionGroupConfig {
 }
 
 impl SubscriptionGroupConfig {
+    /// A group with the default settings.
     pub fn new(group_name: impl Into<String>) -> Self {
         Self {
             group_name: group_name.into(),
@@ -387,54 +446,77 @@ bodies! {
     /// Answer to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every
     /// registration.
     TopicConfigSerializeWrapper {
+        /// Version of the table, by which a reader detects changes.
         data_version: DataVersion,
+        /// Version of the static topic mappings.
         #[serde(skip_serializing_if = "Option::is_none")]
         mapping_data_version: Option<DataVersion>,
+        /// Keyed by topic name.
         topic_config_table: BTreeMap<String, TopicConfig>,
+        /// Upstream's `TopicQueueMappingDetail` by static topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_detail_map: Option<BTreeMap<String, serde_json::Value>>,
+        /// Keyed by the name of the static topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_info_map: Option<BTreeMap<String, TopicQueueMappingInfo>>,
     }
 
+    /// One broker's part of a static topic.
     TopicQueueMappingInfo {
+        /// The `brokerName` that a master and its slaves share.
         bname: String,
+        /// Physical queue id by logical queue id.
         curr_id_map: BTreeMap<i32, i32>,
+        /// Whether the mapping is marked as outdated.
         dirty: bool,
+        /// Generation of the mapping; the highest wins.
         epoch: i64,
+        /// Scope of the mapping; normally `__global__`.
         scope: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Number of logical queues on all brokers.
         total_queues: i32,
     }
 
+    /// Body of UPDATE_AND_CREATE_TOPIC_LIST (18).
     CreateTopicListRequestBody {
+        /// Each entry is created, or updated if it exists.
         topic_config_list: Vec<TopicConfig>,
     }
 
     /// Answer to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201), and content of `subscriptionGroup.json`.
     SubscriptionGroupWrapper {
+        /// Version of the table, by which a reader detects changes.
         data_version: DataVersion,
+        /// Bits of denied permissions, by group and then topic.
         forbidden_table: BTreeMap<String, BTreeMap<String, i32>>,
+        /// Keyed by group name.
         subscription_group_table: BTreeMap<String, SubscriptionGroupConfig>,
     }
 
+    /// Several consumer groups to create or update in one request.
     SubscriptionGroupList {
+        /// Each entry is created, or updated if it exists.
         group_config_list: Vec<SubscriptionGroupConfig>,
     }
 
     /// Answer to GET_ALL_CONSUMER_OFFSET (43), and content of `consumerOffset.json`. The keys have
     /// the form `topic@group`.
     ConsumerOffsetSerializeWrapper {
+        /// Version of the table, by which a reader detects changes.
         #[serde(skip_serializing_if = "Option::is_none")]
         data_version: Option<DataVersion>,
+        /// The topics in which each group has offsets.
         #[serde(skip_serializing_if = "Option::is_none")]
         group_topic_map: Option<BTreeMap<String, BTreeSet<String>>>,
         /// Only in `lmqConsumerOffset.json`: the offsets of groups for light queues, which all have
         /// one queue.
         #[serde(skip_serializing_if = "Option::is_none")]
         lmq_offset_table: Option<BTreeMap<String, i64>>,
+        /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// Only in answers of our own slaves: the offsets that consumers committed to the slave,
+        /// Only in responses of our own slaves: the offsets that consumers committed to the slave,
         /// and what the master had before.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
@@ -443,13 +525,16 @@ bodies! {
     /// Answer to GET_ALL_DELAY_OFFSET (45), and content of `delayOffset.json`. The keys are delay
     /// levels.
     DelayOffsetSerializeWrapper {
+        /// Version of the table, by which a reader detects changes.
         #[serde(skip_serializing_if = "Option::is_none")]
         data_version: Option<DataVersion>,
+        /// The next queue offset to deliver, by delay level.
         offset_table: BTreeMap<i32, i64>,
     }
 
     /// Answer to GET_ALL_MESSAGE_REQUEST_MODE (402).
     MessageRequestModeSerializeWrapper {
+        /// Keyed by topic and then consumer group.
         message_request_mode_map: BTreeMap<String, BTreeMap<String, SetMessageRequestModeRequestBody>>,
     }
 }
@@ -460,7 +545,9 @@ bodies! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RegisterBrokerBody {
+    /// Addresses of legacy filter servers; normally empty.
     pub filter_server_list: Vec<String>,
+    /// The broker's topics and their data version.
     pub topic_config_serialize_wrapper: TopicConfigSerializeWrapper,
 }
 
@@ -477,6 +564,10 @@ const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
     /// Reads a registration body in any of its forms. `version` is that of the request.
+    ///
+    /// # Errors
+    ///
+    /// If the body cannot be inflated or parsed.
     pub fn decode(body: &[u8], compressed: bool, version: i32) -> Result<Self, json::JsonError> {
         if version < VERSION_REGISTER_BODY {
             return Ok(Self {
@@ -567,64 +658,94 @@ impl TopicConfig {
 }
 
 bodies! {
+    /// The queues of a topic under one broker name.
     QueueData {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// Permission bits: 4 read, 2 write, 1 inherit.
         perm: i32,
+        /// Consumers read the queues with ids below this number.
         read_queue_nums: i32,
+        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
         topic_sys_flag: i32,
+        /// Producers send to the queues with ids below this number.
         write_queue_nums: i32,
     }
 
+    /// A master and its slaves, as they appear in a route.
     BrokerData {
+        /// `host:port` by broker id; 0 is the master.
         broker_addrs: BTreeMap<i64, String>,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// The brokers' `brokerClusterName`.
         cluster: String,
+        /// Whether a slave may stand in for an absent master.
         enable_acting_master: bool,
+        /// Availability zone, for routing by zone.
         #[serde(skip_serializing_if = "Option::is_none")]
         zone_name: Option<String>,
     }
 
     /// Answer to GET_ROUTEINFO_BY_TOPIC (105), body of REGISTER_TOPIC_IN_NAMESRV (217).
     TopicRouteData {
+        /// One entry for each broker name that has the topic.
         broker_datas: Vec<BrokerData>,
+        /// Legacy filter servers by broker address.
         filter_server_table: BTreeMap<String, Vec<String>>,
+        /// For ordered topics: `brokerName:queueCount` pairs separated by `;`.
         #[serde(skip_serializing_if = "Option::is_none")]
         order_topic_conf: Option<String>,
+        /// One entry for each broker name that has the topic.
         queue_datas: Vec<QueueData>,
+        /// Only for static topics; keyed by broker name.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_by_broker: Option<BTreeMap<String, TopicQueueMappingInfo>>,
     }
 
     /// Answer to GET_BROKER_CLUSTER_INFO (106).
     ClusterInfo {
+        /// Keyed by broker name.
         broker_addr_table: BTreeMap<String, BrokerData>,
+        /// Broker names (not addresses) by cluster name.
         cluster_addr_table: BTreeMap<String, BTreeSet<String>>,
     }
 
+    /// The registered brokers that share a broker name.
     BrokerMemberGroup {
+        /// `host:port` by broker id; 0 is the master.
         broker_addrs: BTreeMap<i64, String>,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// The brokers' `brokerClusterName`.
         cluster: String,
     }
 
     /// Answer to GET_BROKER_MEMBER_GROUP (901).
     GetBrokerMemberGroupResponseBody {
+        /// The members under the requested broker name.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_member_group: Option<BrokerMemberGroup>,
     }
 
+    /// Body of the responses that list topics.
     TopicList {
+        /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_addr: Option<String>,
+        /// The names, sorted.
         topic_list: BTreeSet<String>,
     }
 
+    /// Body of the responses that list consumer groups.
     GroupList {
+        /// The names, sorted.
         group_list: BTreeSet<String>,
     }
 
     /// Answer to GET_BROKER_RUNTIME_INFO (28) and GET_KVLIST_BY_NAMESPACE (219).
     KVTable {
+        /// The pairs; numbers are sent as strings too.
         table: BTreeMap<String, String>,
     }
 }
@@ -635,13 +756,19 @@ bodies! {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionData {
+    /// The subscription uses a legacy Java filter class.
     pub class_filter_mode: bool,
     /// Hashes of the tags.
     pub code_set: BTreeSet<i32>,
+    /// `TAG` or `SQL92`.
     pub expression_type: String,
+    /// The expression: `*`, tags joined by `||`, or an SQL92 condition.
     pub sub_string: String,
+    /// Version of the subscription: the client's time in milliseconds since the epoch.
     pub sub_version: i64,
+    /// The tags of a `TAG` expression; empty for `*`.
     pub tags_set: BTreeSet<String>,
+    /// Full topic name, including any namespace or retry prefix.
     pub topic: String,
 }
 
@@ -661,16 +788,25 @@ impl Default for SubscriptionData {
 }
 
 bodies! {
+    /// A producer group in a heartbeat.
     ProducerData {
+        /// Name of the producer group, including any namespace.
         group_name: String,
     }
 
+    /// A consumer group in a heartbeat.
     ConsumerData {
+        /// Where the group starts if it has no stored offset.
         consume_from_where: ConsumeFromWhere,
+        /// Pull, push or POP.
         consume_type: ConsumeType,
+        /// Name of the consumer group, including any namespace.
         group_name: String,
+        /// Clustering or broadcasting.
         message_model: MessageModel,
+        /// One for each subscribed topic.
         subscription_data_set: Vec<SubscriptionData>,
+        /// The client's `unitMode` setting.
         unit_mode: bool,
     }
 
@@ -682,6 +818,7 @@ bodies! {
 
     /// The messages of a topic that wait for their delivery time.
     TimerMetric {
+        /// Number of pending timer messages.
         count: i64,
         /// When the number last changed, in milliseconds since 1970.
         time_stamp: i64,
@@ -689,163 +826,243 @@ bodies! {
 
     /// Body of HEART_BEAT (34).
     HeartbeatData {
+        /// Id of the client instance, usually `ip@instanceName`.
         #[serde(rename = "clientID")]
         client_id: String,
+        /// One for each such group in the client.
         consumer_data_set: Vec<ConsumerData>,
+        /// Hash by which 5.x detects unchanged heartbeats; 0 if unused.
         heartbeat_fingerprint: i32,
+        /// One for each such group in the client.
         producer_data_set: Vec<ProducerData>,
+        /// Whether subscriptions are omitted because they have not changed.
         without_sub: bool,
     }
 
     /// Body of CHECK_CLIENT_CONFIG (46).
     CheckClientRequestBody {
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// The client's resource namespace, if any.
         #[serde(skip_serializing_if = "Option::is_none")]
         namespace: Option<String>,
+        /// The group's filter for the topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         subscription_data: Option<SubscriptionData>,
     }
 
     /// Answer to GET_CONSUMER_LIST_BY_GROUP (38).
     GetConsumerListByGroupResponseBody {
+        /// Client ids of the connected members.
         consumer_id_list: Vec<String>,
     }
 
     /// Body of LOCK_BATCH_MQ (41) and of UNLOCK_BATCH_MQ (42).
     LockBatchRequestBody {
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// The queues to lock or unlock.
         mq_set: BTreeSet<MessageQueue>,
+        /// If true, the request is not passed on to other replicas.
         only_this_broker: bool,
     }
 
     /// Answer to LOCK_BATCH_MQ (41).
     LockBatchResponseBody {
+        /// The requested queues that the client now holds.
         #[serde(rename = "lockOKMQSet")]
         lock_ok_mq_set: BTreeSet<MessageQueue>,
     }
 
+    /// A connected client, as administrative requests report it.
     Connection {
+        /// The client's address as the broker sees it.
         client_addr: String,
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Implementation language of the client.
         language: LanguageCode,
+        /// The client's release as a number; see [`crate::version_name`].
         version: i32,
     }
 
     /// Answer to GET_CONSUMER_CONNECTION_LIST (203).
     ConsumerConnection {
+        /// One for each connected member of the group.
         connection_set: Vec<Connection>,
+        /// Where the group starts if it has no stored offset.
         consume_from_where: ConsumeFromWhere,
+        /// Pull, push or POP.
         consume_type: ConsumeType,
+        /// Clustering or broadcasting.
         message_model: MessageModel,
+        /// Keyed by topic name.
         subscription_table: BTreeMap<String, SubscriptionData>,
     }
 
     /// Answer to GET_PRODUCER_CONNECTION_LIST (204).
     ProducerConnection {
+        /// One for each connected member of the group.
         connection_set: Vec<Connection>,
     }
 
+    /// A connected producer in a [`ProducerTableInfo`].
     ProducerInfo {
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Implementation language of the client.
         language: LanguageCode,
+        /// Time of the last heartbeat, in milliseconds since the epoch.
         last_update_timestamp: i64,
+        /// The client's address as the broker sees it.
         #[serde(rename = "remoteIP")]
         remote_ip: String,
+        /// The client's release as a number; see [`crate::version_name`].
         version: i32,
     }
 
     /// Answer to GET_ALL_PRODUCER_INFO (328).
     ProducerTableInfo {
+        /// Keyed by group name.
         data: BTreeMap<String, Vec<ProducerInfo>>,
     }
 
+    /// A consumer's local state for a queue that it pulls from.
     ProcessQueueInfo {
+        /// Messages that are pulled but not yet consumed.
         cached_msg_count: i64,
+        /// Highest queue offset in the client's cache.
         cached_msg_max_offset: i64,
+        /// Lowest queue offset in the client's cache.
         cached_msg_min_offset: i64,
+        /// Total size of the cached bodies.
         #[serde(rename = "cachedMsgSizeInMiB")]
         cached_msg_size_in_mib: i64,
+        /// Queue offset of the next message that the group will consume.
         commit_offset: i64,
+        /// Whether rebalancing took the queue away (upstream's spelling).
         droped: bool,
+        /// By the client's clock, in milliseconds since the epoch.
         last_consume_timestamp: i64,
+        /// By the client's clock, in milliseconds since the epoch.
         last_lock_timestamp: i64,
+        /// By the client's clock, in milliseconds since the epoch.
         last_pull_timestamp: i64,
+        /// Whether the client holds the queue's lock for ordered consumption.
         locked: bool,
+        /// Messages that an ordered consumer has taken but not committed.
         transaction_msg_count: i64,
+        /// Highest queue offset of the uncommitted messages.
         transaction_msg_max_offset: i64,
+        /// Lowest queue offset of the uncommitted messages.
         transaction_msg_min_offset: i64,
+        /// Failed attempts to release the queue's lock.
         try_unlock_times: i64,
     }
 
+    /// A consumer's local state for a queue that it pops from.
     PopProcessQueueInfo {
+        /// Whether rebalancing took the queue away (upstream's spelling).
         droped: bool,
+        /// By the client's clock, in milliseconds since the epoch.
         last_pop_timestamp: i64,
+        /// Popped messages that are not yet acknowledged.
         wait_ack_count: i64,
     }
 
+    /// A consumer's own statistics for one topic.
     ConsumeStatus {
+        /// Failures in the last hour.
         consume_failed_msgs: i64,
+        /// In messages per second.
         #[serde(rename = "consumeFailedTPS")]
         consume_failed_tps: f64,
+        /// In messages per second.
         #[serde(rename = "consumeOKTPS")]
         consume_ok_tps: f64,
+        /// Average duration in milliseconds.
         #[serde(rename = "consumeRT")]
         consume_rt: f64,
+        /// Average duration in milliseconds.
         #[serde(rename = "pullRT")]
         pull_rt: f64,
+        /// In messages per second.
         #[serde(rename = "pullTPS")]
         pull_tps: f64,
     }
 
     /// A client's response to GET_CONSUMER_RUNNING_INFO (307).
     ConsumerRunningInfo {
+        /// The client's thread dump, if requested.
         #[serde(skip_serializing_if = "Option::is_none")]
         jstack: Option<String>,
+        /// The queues that the client pops from.
         #[serde(skip_serializing_if = "Option::is_none")]
         mq_pop_table: Option<MessageQueueMap<PopProcessQueueInfo>>,
+        /// The queues that the client pulls from.
         mq_table: MessageQueueMap<ProcessQueueInfo>,
+        /// The consumer's settings.
         properties: BTreeMap<String, String>,
+        /// Keyed by topic name.
         status_table: BTreeMap<String, ConsumeStatus>,
+        /// One for each subscribed topic.
         subscription_set: Vec<SubscriptionData>,
+        /// Further details supplied by the application.
         #[serde(skip_serializing_if = "Option::is_none")]
         user_consumer_info: Option<BTreeMap<String, String>>,
     }
 
     /// A client's response to CONSUME_MESSAGE_DIRECTLY (309).
     ConsumeMessageDirectlyResult {
+        /// The `autoCommit` setting of an ordered listener.
         auto_commit: bool,
+        /// Upstream's `CMResult`, such as `CR_SUCCESS`.
         #[serde(skip_serializing_if = "Option::is_none")]
         consume_result: Option<String>,
+        /// Whether consumption is in FIFO order.
         order: bool,
+        /// Free text, usually the reason for an error.
         #[serde(skip_serializing_if = "Option::is_none")]
         remark: Option<String>,
+        /// Time spent in the listener, in milliseconds.
         spent_time_mills: i64,
     }
 
-    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all but C++ clients, answer to
+    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all but C++ clients, response to
     /// INVOKE_BROKER_TO_RESET_OFFSET (222).
     ResetOffsetBody {
+        /// The new consumer offset of each queue.
         offset_table: MessageQueueMap<i64>,
     }
 
+    /// A queue and its offset in the flat form that C++ clients read.
     MessageQueueForC {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// Queue offset of the next message that the group will consume.
         offset: i64,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for C++ clients.
     ResetOffsetBodyForC {
+        /// The new consumer offset of each queue.
         offset_table: Vec<MessageQueueForC>,
     }
 
     /// Answer to GET_CONSUMER_STATUS_FROM_CLIENT (221) (`message_queue_table`) and to
     /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) (`consumer_table`).
     GetConsumerStatusBody {
+        /// Consumer offsets by client id.
         consumer_table: BTreeMap<String, MessageQueueMap<i64>>,
+        /// Consumer offsets of a single client.
         message_queue_table: MessageQueueMap<i64>,
     }
 
@@ -855,206 +1072,305 @@ bodies! {
         /// `start_offset`.
         #[serde(rename = "b", alias = "bitSet")]
         bit_set: String,
+        /// Name of the consumer group, including any namespace.
         #[serde(rename = "c", alias = "consumerGroup")]
         consumer_group: String,
+        /// How long popped messages stay hidden, in milliseconds.
         #[serde(rename = "it", alias = "invisibleTime")]
         invisible_time: i64,
+        /// Start of the invisible time, in milliseconds since the epoch.
         #[serde(rename = "pt", alias = "popTime")]
         pop_time: i64,
+        /// Index of the queue within its topic on one broker, from 0.
         #[serde(rename = "q", alias = "queueId")]
         queue_id: i32,
         /// 0 for the topic, 1 or 2 for a retry topic.
         #[serde(rename = "r", alias = "retry")]
         retry: String,
+        /// Queue of the revive topic, as named in the receipt handle.
         #[serde(rename = "rq", alias = "reviveQueueId")]
         revive_queue_id: i32,
+        /// First queue offset of the pop that is acknowledged.
         #[serde(rename = "so", alias = "startOffset")]
         start_offset: i64,
+        /// Full topic name, including any namespace or retry prefix.
         #[serde(rename = "t", alias = "topic")]
         topic: String,
     }
 
     /// Body of BATCH_ACK_MESSAGE (200151).
     BatchAckMessageRequestBody {
+        /// Acknowledgements, grouped by pop and queue.
         acks: Vec<BatchAck>,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
     }
 
     /// Body of QUERY_ASSIGNMENT (400).
     QueryAssignmentRequestBody {
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Clustering or broadcasting.
         message_model: MessageModel,
+        /// Allocation strategy, such as `AVG`.
         strategy_name: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
+    /// A queue that the broker assigned to a consumer.
     MessageQueueAssignment {
+        /// Free-form additions; normally absent.
         #[serde(skip_serializing_if = "Option::is_none")]
         attachments: Option<BTreeMap<String, String>>,
+        /// The queue that this entry describes.
         message_queue: MessageQueue,
+        /// `PULL` or `POP`.
         mode: String,
     }
 
+    /// The result of rebalancing on the broker.
     QueryAssignmentResponseBody {
+        /// The requesting client's share of the queues.
         message_queue_assignments: Vec<MessageQueueAssignment>,
     }
 
     /// Body of SET_MESSAGE_REQUEST_MODE (401).
     SetMessageRequestModeRequestBody {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// `PULL` or `POP`.
         mode: String,
+        /// How many other members' queues a member also pops; 0 or less: all.
         pop_share_queue_num: i32,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 }
 
 // Statistics.
 bodies! {
+    /// The offset range of one queue.
     TopicOffset {
+        /// Store time of the newest message, in milliseconds since the epoch.
         last_update_timestamp: i64,
+        /// Offset after the newest message of the queue.
         max_offset: i64,
+        /// Offset of the oldest message that the queue still has.
         min_offset: i64,
     }
 
     /// Answer to GET_TOPIC_STATS_INFO (202).
     TopicStatsTable {
+        /// One entry for each queue.
         offset_table: MessageQueueMap<TopicOffset>,
+        /// In messages per second.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_put_tps: Option<f64>,
     }
 
+    /// A group's progress in one queue.
     OffsetWrapper {
+        /// Offset after the newest message of the queue.
         broker_offset: i64,
+        /// Queue offset of the next message that the group will consume.
         consumer_offset: i64,
+        /// Store time of the last consumed message, in milliseconds since the epoch.
         last_timestamp: i64,
+        /// How far the group has pulled, committed or not.
         #[serde(skip_serializing_if = "Option::is_none")]
         pull_offset: Option<i64>,
     }
 
     /// Answer to GET_CONSUME_STATS (208).
     ConsumeStats {
+        /// In messages per second.
         consume_tps: f64,
+        /// One entry for each queue.
         offset_table: MessageQueueMap<OffsetWrapper>,
     }
 
     /// Answer to GET_BROKER_CONSUME_STATS (317).
     ConsumeStatsList {
+        /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_addr: Option<String>,
+        /// Maps from a group's name to its statistics for each topic.
         consume_stats_list: Vec<BTreeMap<String, Vec<ConsumeStats>>>,
+        /// Sum of all lags, in messages.
         total_diff: i64,
+        /// Sum of the messages that are pulled but not committed.
         total_inflight_diff: i64,
     }
 
+    /// The period that a queue covers, and a group's position in it.
     QueueTimeSpan {
+        /// Store time of the last consumed message, in milliseconds since the epoch.
         consume_time_stamp: i64,
+        /// The same time, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         consume_time_stamp_str: Option<String>,
+        /// Age of the oldest unconsumed message, in milliseconds.
         delay_time: i64,
+        /// Store time of the newest message, in milliseconds since the epoch.
         max_time_stamp: i64,
+        /// The same time, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         max_time_stamp_str: Option<String>,
+        /// The queue that this entry describes.
         message_queue: MessageQueue,
+        /// Store time of the oldest message, in milliseconds since the epoch.
         min_time_stamp: i64,
+        /// The same time, formatted for display.
         #[serde(skip_serializing_if = "Option::is_none")]
         min_time_stamp_str: Option<String>,
     }
 
     /// Answer to QUERY_CONSUME_TIME_SPAN (303).
     QueryConsumeTimeSpanBody {
+        /// One for each queue of the topic.
         consume_time_span_set: Vec<QueueTimeSpan>,
     }
 
+    /// One unit of a consume queue, for inspection.
     ConsumeQueueData {
+        /// Upstream's Bloom filter bits for the message.
         #[serde(skip_serializing_if = "Option::is_none")]
         bit_map: Option<String>,
+        /// Whether the unit matches the group's filter.
         eval: bool,
+        /// Free text, usually the reason for an error.
         #[serde(skip_serializing_if = "Option::is_none")]
         msg: Option<String>,
+        /// Byte position of the record in the commit log.
         physic_offset: i64,
+        /// Length of the whole record in bytes.
         physic_size: i32,
+        /// What the queue's unit holds: the tag hash, or the due time of a delayed message.
         tags_code: i64,
+        /// Upstream's `CqExtUnit` as JSON.
         #[serde(skip_serializing_if = "Option::is_none")]
         extend_data_json: Option<String>,
     }
 
     /// Answer to QUERY_CONSUME_QUEUE (321).
     QueryConsumeQueueResponseBody {
+        /// Description of the group's filter, or why there is none.
         #[serde(skip_serializing_if = "Option::is_none")]
         filter_data: Option<String>,
+        /// Offset after the newest message of the queue.
         max_queue_index: i64,
+        /// Offset of the oldest message that the queue still has.
         min_queue_index: i64,
+        /// The units from the requested offset on.
         #[serde(skip_serializing_if = "Option::is_none")]
         queue_data: Option<Vec<ConsumeQueueData>>,
+        /// The group's filter for the topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         subscription_data: Option<SubscriptionData>,
     }
 
+    /// A counter's statistics over one period.
     BrokerStatsItem {
+        /// Average increase per recorded event.
         avgpt: f64,
+        /// Total increase in the period.
         sum: i64,
+        /// Increase per second.
         tps: f64,
     }
 
     /// Answer to VIEW_BROKER_STATS_DATA (315).
     BrokerStatsData {
+        /// Over the last 24 hours.
         stats_day: BrokerStatsItem,
+        /// Over the last 60 minutes.
         stats_hour: BrokerStatsItem,
+        /// Over the last 60 seconds.
         stats_minute: BrokerStatsItem,
     }
 
     /// Answer to QUERY_CORRECTION_OFFSET (308).
     QueryCorrectionOffsetBody {
+        /// Keyed by queue id.
         correction_offsets: BTreeMap<i32, i64>,
     }
 
     /// Answer to QUERY_SUBSCRIPTION_BY_CONSUMER (345).
     QuerySubscriptionResponseBody {
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// The group's filter for the topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         subscription_data: Option<SubscriptionData>,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Answer to UPDATE_AND_GET_GROUP_FORBIDDEN (353).
     GroupForbidden {
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// Whether the group may consume the topic.
         readable: bool,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
+    /// A slave's view of its replication connection.
     HAClientRuntimeInfo {
+        /// By the slave's clock, in milliseconds since the epoch.
         last_read_timestamp: i64,
+        /// By the slave's clock, in milliseconds since the epoch.
         last_write_timestamp: i64,
+        /// The address that the slave replicates from.
         #[serde(skip_serializing_if = "Option::is_none")]
         master_addr: Option<String>,
+        /// Log position up to which the master had flushed.
         master_flush_offset: i64,
+        /// End of the commit log, in bytes.
         max_offset: i64,
+        /// Replication throughput in bytes per second.
         transferred_byte_in_second: i64,
     }
 
+    /// A master's view of the connection of one slave.
     HAConnectionRuntimeInfo {
+        /// The slave's address as the master sees it.
         addr: String,
+        /// Bytes by which the slave lags.
         diff: i64,
+        /// Whether the lag is within the allowed limit.
         in_sync: bool,
+        /// Log position that the slave has acknowledged.
         slave_ack_offset: i64,
+        /// Log position of the next transfer.
         transfer_from_where: i64,
+        /// Replication throughput in bytes per second.
         transferred_byte_in_second: i64,
     }
 
     /// Answer to GET_BROKER_HA_STATUS (907).
     HARuntimeInfo {
+        /// A slave's view of its replication connection.
         ha_client_runtime_info: HAClientRuntimeInfo,
+        /// On a master, one for each connected slave.
         ha_connection_info: Vec<HAConnectionRuntimeInfo>,
+        /// Slaves whose lag is within the allowed limit.
         in_sync_slave_nums: i32,
+        /// Whether the responding broker is a master.
         master: bool,
+        /// End of the commit log, in bytes.
         master_commit_log_max_offset: i64,
     }
 
     /// A consumer group that has not read everything on this broker.
     UnreadByGroup {
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// How many messages the group has not consumed.
         messages: i64,
         /// Whether a member of the group is connected.
         online: bool,
@@ -1066,6 +1382,7 @@ bodies! {
         delayed: i64,
         /// Transactions that are neither committed nor rolled back.
         half: i64,
+        /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
         /// For how long no message has arrived, since the broker stopped to take new ones; ten
         /// minutes at most.
@@ -1081,9 +1398,11 @@ bodies! {
         address: String,
         /// `flushDiskType`, which says whether an acknowledged entry is on disk; empty if unknown.
         flush_disk_type: String,
+        /// The member's `dLegerSelfId`, such as `n0`.
         id: String,
         /// Bytes of the log that the member has not acknowledged yet.
         lag_bytes: i64,
+        /// Last entry that the member is known to have.
         match_index: i64,
         /// Whether the leadership may be transferred to the member. It may not while the disk
         /// accepts nothing, or when the member is about to stop.
@@ -1100,20 +1419,27 @@ bodies! {
 
     /// Answer to DLEDGER_STATUS (20101), from any member, with or without a leader.
     DLedgerStatus {
+        /// Last entry that has taken effect on this member.
         applied_index: i64,
+        /// Last entry known to be committed.
         commit_index: i64,
         /// End of the committed part of the log, in bytes.
         commit_offset: i64,
         /// `dLegerGroup`.
         group: String,
+        /// Last entry in this member's log.
         last_index: i64,
         /// End of the log, in bytes.
         last_offset: i64,
         /// Empty while there is no leader.
         leader_id: String,
+        /// The group as this member knows it.
         members: Vec<DLedgerMember>,
+        /// The responding member's `dLegerSelfId`.
         self_id: String,
+        /// This member's Raft role.
         state: DLedgerState,
+        /// The current Raft election term.
         term: i64,
     }
 }
@@ -1128,11 +1454,16 @@ impl OffsetWrapper {
 names! {
     /// The current state of a dledger member.
     DLedgerState {
+        /// Copies the leader's log.
         #[default]
         Follower = "FOLLOWER",
+        /// Is asking for votes.
         Candidate = "CANDIDATE",
+        /// Accepts writes and replicates them.
         Leader = "LEADER",
+        /// Copies the log but does not vote.
         Learner = "LEARNER",
+        /// No longer belongs to the group.
         Removed = "REMOVED",
     }
 }

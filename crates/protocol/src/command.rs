@@ -15,8 +15,11 @@ use super::{HeaderView, LanguageCode, VERSION, response_code};
 
 /// The parts of a request that its response must repeat.
 pub trait ReplyTarget {
+    /// Request id within a connection, which the response repeats.
     fn opaque(&self) -> i32;
+    /// Header format of the request, which the response uses too.
     fn serialize_type(&self) -> SerializeType;
+    /// Whether the sender expects no response.
     fn is_oneway(&self) -> bool;
 }
 
@@ -37,8 +40,11 @@ impl ReplyTarget for RemotingCommand {
 /// These parts alone, for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplyKey {
+    /// Request id within a connection, which the response repeats.
     pub opaque: i32,
+    /// Header format of the request, which the response uses too.
     pub serialize_type: SerializeType,
+    /// Whether the sender expects no response.
     pub oneway: bool,
 }
 
@@ -59,14 +65,23 @@ impl ReplyTarget for ReplyKey {
 /// A frame in owned form.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RemotingCommand {
+    /// A [`crate::request_code`], or in a response a [`crate::response_code`].
     pub code: i32,
+    /// Implementation language of the sender.
     pub language: LanguageCode,
+    /// The sender's release as a number; see [`crate::version_name`].
     pub version: i32,
+    /// Request id within a connection, which the response repeats.
     pub opaque: i32,
+    /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
+    /// Free text, usually the reason for an error.
     pub remark: Option<String>,
+    /// The header fields that are specific to the code, as strings.
     pub ext_fields: ExtFields,
+    /// The bytes after the header; may be empty.
     pub body: Bytes,
+    /// Format of the header on the wire.
     pub serialize_type: SerializeType,
 }
 
@@ -97,6 +112,7 @@ impl RemotingCommand {
         }
     }
 
+    /// An empty response; [`Self::reply_to`] ties it to a request.
     pub fn response(code: i32) -> Self {
         Self {
             code,
@@ -105,6 +121,7 @@ impl RemotingCommand {
         }
     }
 
+    /// A response whose remark explains the failure.
     pub fn error(code: i32, remark: impl Into<String>) -> Self {
         Self {
             remark: Some(remark.into()),
@@ -128,18 +145,21 @@ impl RemotingCommand {
         self
     }
 
+    /// Replaces the body with raw bytes.
     #[must_use]
     pub fn with_body(mut self, body: impl Into<Bytes>) -> Self {
         self.body = body.into();
         self
     }
 
+    /// Sets one ext field, replacing any earlier value.
     #[must_use]
     pub fn with_ext(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.ext_fields.insert(key.into(), value.into());
         self
     }
 
+    /// Replaces the free text of the header.
     #[must_use]
     pub fn with_remark(mut self, remark: impl Into<String>) -> Self {
         self.remark = Some(remark.into());
@@ -165,20 +185,24 @@ impl RemotingCommand {
         self
     }
 
+    /// Marks the request as expecting no response.
     #[must_use]
     pub fn oneway(mut self) -> Self {
         self.flag |= FLAG_ONEWAY;
         self
     }
 
+    /// Whether [`FLAG_RESPONSE`] is set.
     pub fn is_response(&self) -> bool {
         self.flag & FLAG_RESPONSE != 0
     }
 
+    /// Whether the sender expects no response.
     pub fn is_oneway(&self) -> bool {
         self.flag & FLAG_ONEWAY != 0
     }
 
+    /// Whether the code is `SUCCESS` (0); meaningful only for responses.
     pub fn is_success(&self) -> bool {
         self.code == response_code::SUCCESS
     }
@@ -188,6 +212,7 @@ impl RemotingCommand {
         self.flag & (FLAG_RESPONSE | FLAG_ONEWAY) == FLAG_RESPONSE | FLAG_ONEWAY
     }
 
+    /// The value of an ext field, by its case-sensitive name.
     pub fn ext(&self, key: &str) -> Option<&str> {
         self.ext_fields.get(key).map(String::as_str)
     }
@@ -199,6 +224,10 @@ impl RemotingCommand {
     }
 
     /// The ext fields as a header struct. Unknown fields are ignored.
+    ///
+    /// # Errors
+    ///
+    /// If a required field is missing or a value does not fit its type.
     pub fn header<H: DeserializeOwned>(&self) -> Result<H, HeaderError> {
         from_fields(
             self.ext_fields
@@ -208,11 +237,19 @@ impl RemotingCommand {
     }
 
     /// The body as JSON, also in fastjson's dialect.
+    ///
+    /// # Errors
+    ///
+    /// If the JSON is malformed or does not have the shape of `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, super::json::JsonError> {
         super::json::from_slice(&self.body)
     }
 
     /// Decodes a frame without its length field. Copies header and body.
+    ///
+    /// # Errors
+    ///
+    /// If the frame is truncated, or its header is malformed or in an unknown format.
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let (serialize_type, header, body) = split_frame(frame)?;
         let mut strict = Vec::new();
@@ -224,6 +261,7 @@ impl RemotingCommand {
         ))
     }
 
+    /// Copies a borrowed header into an owned command.
     pub fn from_view(view: &HeaderView<'_>, serialize_type: SerializeType, body: Bytes) -> Self {
         Self {
             code: view.code,
@@ -298,6 +336,7 @@ impl RemotingCommand {
         frame.end(self.body.len());
     }
 
+    /// Encodes the whole frame, including its length field, into a new buffer.
     pub fn to_frame(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(256 + self.body.len());
         self.encode(&mut out);

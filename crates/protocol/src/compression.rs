@@ -7,8 +7,10 @@ use super::message::sys_flag::COMPRESSION_MASK;
 /// Why a body cannot be decompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecompressError {
+    /// The decoder rejected the data.
     #[error("the compressed body is damaged")]
     Damaged,
+    /// `sysFlag` names an unknown algorithm.
     #[error("the compression is none of zlib, LZ4 and ZSTD")]
     UnknownType,
 }

@@ -14,15 +14,27 @@ pub type ExtFields = BTreeMap<String, String>;
 /// A header lacks a field or has an invalid one. The text is sent to the client as a remark.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
+    /// A required field is absent.
     #[error("the custom field <{field}> is null")]
-    Missing { field: String },
+    Missing {
+        /// Name of the ext field.
+        field: String,
+    },
+    /// A value does not parse as the type of its field.
     #[error("the custom field <{field}> has the invalid value {value:?}")]
-    Invalid { field: String, value: String },
+    Invalid {
+        /// Name of the ext field.
+        field: String,
+        /// The rejected text.
+        value: String,
+    },
+    /// Any other failure to deserialize the header.
     #[error("unusable header: {0}")]
     Malformed(String),
 }
 
 impl HeaderError {
+    /// The error for a required field that is absent.
     pub fn missing(field: &str) -> Self {
         Self::Missing {
             field: field.to_owned(),
@@ -102,6 +114,10 @@ pub fn to_fields<H: Serialize>(header: &H) -> ExtFields {
 }
 
 /// Converts ext fields to a header struct. Unknown fields are ignored.
+///
+/// # Errors
+///
+/// If a required field is missing or a value does not fit its type.
 pub fn from_fields<'a, H: DeserializeOwned>(
     fields: impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)>,
 ) -> Result<H, HeaderError> {

@@ -24,18 +24,28 @@ const MAX_HEADER: usize = (1 << 24) - 1;
 /// closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
+    /// The input ends before the data that it announces.
     #[error("frame is cut short")]
     Truncated,
+    /// The announced length, in bytes, exceeds the limit.
     #[error("frame of {0} bytes is longer than allowed")]
     TooLong(usize),
+    /// The announced header length, in bytes, exceeds the frame.
     #[error("header length {0} exceeds its frame")]
     HeaderLength(usize),
+    /// The format byte is neither 0 nor 1.
     #[error("unknown header serialization {0}")]
     SerializeType(u8),
+    /// The JSON header does not parse.
     #[error("malformed JSON header at byte {at}")]
-    Json { at: usize },
+    Json {
+        /// Byte offset at which parsing stopped.
+        at: usize,
+    },
+    /// A record has neither of the two magic numbers of messages.
     #[error("unknown record magic {0:#x}")]
     Magic(i32),
+    /// The fields of a record do not add up to this declared size.
     #[error("record of {0} bytes has fields of another length")]
     RecordSize(usize),
 }
@@ -43,12 +53,19 @@ pub enum DecodeError {
 /// Format of a header. Each frame may use another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SerializeType {
+    /// A JSON object.
     #[default]
     Json = 0,
+    /// The compact binary format, upstream's `ROCKETMQ`.
     RocketMq = 1,
 }
 
 impl SerializeType {
+    /// Interprets the byte that follows a frame's length field.
+    ///
+    /// # Errors
+    ///
+    /// If the byte is neither 0 nor 1.
     pub fn from_byte(byte: u8) -> Result<Self, DecodeError> {
         match byte {
             0 => Ok(Self::Json),
@@ -59,6 +76,10 @@ impl SerializeType {
 }
 
 /// Splits a frame (without its length field) into header format, header and body.
+///
+/// # Errors
+///
+/// If the format is unknown or the frame is too short for its header.
 pub fn split_frame(frame: &[u8]) -> Result<(SerializeType, &[u8], &[u8]), DecodeError> {
     let (&[kind, a, b, c], rest) = frame.split_first_chunk().ok_or(DecodeError::Truncated)?;
     let serialize_type = SerializeType::from_byte(kind)?;

@@ -29,19 +29,33 @@ macro_rules! headers {
 headers! {
     /// Header of SEND_MESSAGE (10) and SEND_REPLY_MESSAGE (324).
     SendMessageRequestHeader {
+        /// Name of the producer group, including any namespace.
         producer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Template for creating the topic automatically, normally `TBW102`.
         default_topic: String,
+        /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Bits of [`crate::message::sys_flag`].
         sys_flag: i32,
+        /// Creation time by the producer's clock, in milliseconds since the epoch.
         born_timestamp: i64,
+        /// Application-defined value that the broker does not interpret.
         flag: i32,
+        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
         properties: Option<String>,
+        /// Number of retries so far; 0 for a new message.
         reconsume_times: Option<i32>,
+        /// The client's `unitMode` setting.
         unit_mode: Option<bool>,
+        /// The client's limit of retries before the dead-letter queue.
         max_reconsume_times: Option<i32>,
+        /// Whether the body holds several messages.
         batch: Option<bool>,
+        /// The `brokerName` that a master and its slaves share.
         #[serde(rename = "bname")]
         broker_name: Option<String>,
     }
@@ -49,169 +63,265 @@ headers! {
     /// Header of SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320) and SEND_REPLY_MESSAGE_V2 (325):
     /// the same fields with single letters as names.
     SendMessageRequestHeaderV2 {
+        /// Name of the producer group, including any namespace.
         #[serde(rename = "a")]
         producer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         #[serde(rename = "b")]
         topic: String,
+        /// Template for creating the topic automatically, normally `TBW102`.
         #[serde(rename = "c")]
         default_topic: String,
+        /// Number of queues requested for an automatically created topic.
         #[serde(rename = "d")]
         default_topic_queue_nums: i32,
+        /// Index of the queue within its topic on one broker, from 0.
         #[serde(rename = "e")]
         queue_id: i32,
+        /// Bits of [`crate::message::sys_flag`].
         #[serde(rename = "f")]
         sys_flag: i32,
+        /// Creation time by the producer's clock, in milliseconds since the epoch.
         #[serde(rename = "g")]
         born_timestamp: i64,
+        /// Application-defined value that the broker does not interpret.
         #[serde(rename = "h")]
         flag: i32,
+        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
         #[serde(rename = "i")]
         properties: Option<String>,
+        /// Number of retries so far; 0 for a new message.
         #[serde(rename = "j")]
         reconsume_times: Option<i32>,
+        /// The client's `unitMode` setting.
         #[serde(rename = "k")]
         unit_mode: Option<bool>,
+        /// The client's limit of retries before the dead-letter queue.
         #[serde(rename = "l")]
         max_reconsume_times: Option<i32>,
+        /// Whether the body holds several messages.
         #[serde(rename = "m")]
         batch: Option<bool>,
+        /// The `brokerName` that a master and its slaves share.
         #[serde(rename = "n")]
         broker_name: Option<String>,
     }
 
+    /// Ext fields of the response to a [`SendMessageRequestHeader`].
     SendMessageResponseHeader {
+        /// Offset message id in hexadecimal; for a batch, the ids separated by commas.
         #[serde(default)]
         msg_id: String,
+        /// Index of the queue within its topic on one broker, from 0.
         #[serde(default)]
         queue_id: i32,
+        /// Queue offset of the message, or of the first one of a batch.
         #[serde(default)]
         queue_offset: i64,
+        /// Id by which the producer refers to the transaction.
         transaction_id: Option<String>,
+        /// The producer's id for a whole batch.
         batch_uniq_id: Option<String>,
+        /// Token with which a timer message can be recalled before it is due.
         recall_handle: Option<String>,
     }
 
     /// Header of PULL_MESSAGE (11) and LITE_PULL_MESSAGE (361).
     PullMessageRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Queue offset of the first message to read.
         queue_offset: i64,
+        /// Upper limit for the number of messages returned.
         #[serde(default)]
         max_msg_nums: i32,
+        /// Bits of [`crate::message::pull_sys_flag`].
         #[serde(default)]
         sys_flag: i32,
+        /// Consumer offset to store if the `COMMIT_OFFSET` bit is set.
         #[serde(default)]
         commit_offset: i64,
+        /// How long the broker may hold the pull if the `SUSPEND` bit is set.
         #[serde(default)]
         suspend_timeout_millis: i64,
+        /// Filter expression, used if the `SUBSCRIPTION` bit is set.
         subscription: Option<String>,
+        /// Version of the subscription: the client's time in milliseconds since the epoch.
         #[serde(default)]
         sub_version: i64,
+        /// `TAG` or `SQL92`; `None` means `TAG`.
         expression_type: Option<String>,
+        /// Size limit for the returned messages; older clients send none.
         max_msg_bytes: Option<i32>,
+        /// Number of upstream's `RequestSource`, set by a proxy.
         request_source: Option<i32>,
+        /// The client for which a proxy pulls (upstream's spelling).
         proxy_froward_client_id: Option<String>,
     }
 
+    /// Ext fields of the response to a [`PullMessageRequestHeader`].
     PullMessageResponseHeader {
+        /// The broker to pull from next; 0 is the master.
         #[serde(default)]
         suggest_which_broker_id: i64,
+        /// Queue offset at which the next read should start.
         next_begin_offset: i64,
+        /// Offset of the oldest message that the queue still has.
         min_offset: i64,
+        /// Offset after the newest message of the queue.
         max_offset: i64,
+        /// For static topics: the difference between logical and physical offsets.
         offset_delta: Option<i64>,
+        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
         topic_sys_flag: Option<i32>,
+        /// Flag bits of the consumer group (5.x); usually 0.
         group_sys_flag: Option<i32>,
+        /// Upstream's `ForbiddenType`: why the pull was denied.
         forbidden_type: Option<i32>,
     }
 
     /// Header of CONSUMER_SEND_MSG_BACK (36).
     ConsumerSendMsgBackRequestHeader {
+        /// Byte position of the record in the commit log.
         offset: i64,
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// 0 lets the broker choose; a negative level means the dead-letter queue.
         #[serde(default)]
         delay_level: i32,
+        /// Id that a retried message had at its first delivery.
         origin_msg_id: Option<String>,
+        /// The topic that a retried message was first sent to.
         origin_topic: Option<String>,
+        /// The client's `unitMode` setting.
         unit_mode: Option<bool>,
+        /// The client's limit of retries before the dead-letter queue.
         max_reconsume_times: Option<i32>,
     }
 
     /// Header of END_TRANSACTION (37).
     EndTransactionRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Name of the producer group, including any namespace.
         producer_group: String,
+        /// Queue offset of the half message.
         tran_state_table_offset: i64,
+        /// Byte position of the record in the commit log.
         commit_log_offset: i64,
+        /// 8 commits, 12 rolls back, 0 leaves the outcome open.
         commit_or_rollback: i32,
+        /// Whether a check by the broker caused this request.
         #[serde(default)]
         from_transaction_check: bool,
+        /// The message id that the producer generated.
         #[serde(default)]
         msg_id: String,
+        /// Id by which the producer refers to the transaction.
         transaction_id: Option<String>,
     }
 
     /// Header of CHECK_TRANSACTION_STATE (39), sent to a producer.
     CheckTransactionStateRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Queue offset of the half message.
         tran_state_table_offset: i64,
+        /// Byte position of the record in the commit log.
         commit_log_offset: i64,
+        /// The message id that the producer generated.
         msg_id: Option<String>,
+        /// Id by which the producer refers to the transaction.
         transaction_id: Option<String>,
+        /// Offset message id: the broker's address and the log position.
         offset_msg_id: Option<String>,
+        /// The `brokerName` that a master and its slaves share.
         bname: Option<String>,
     }
 
     /// Header of QUERY_MESSAGE (12). The ext field [`UNIQUE_KEY_QUERY`] restricts the search to
     /// unique keys.
     QueryMessageRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// One of the message's `KEYS`, or its `UNIQ_KEY`.
         key: String,
+        /// Upper limit for the number of messages returned.
         max_num: i32,
+        /// Earliest store time, in milliseconds since the epoch.
         begin_timestamp: i64,
+        /// Latest store time, in milliseconds since the epoch.
         end_timestamp: i64,
+        /// Whether `key` is a `UNIQ_KEY`.
         #[serde(rename = "_UNIQUE_KEY_QUERY")]
         unique_key_query: Option<bool>,
     }
 
+    /// Ext fields of the response to a [`QueryMessageRequestHeader`].
     QueryMessageResponseHeader {
+        /// Store time of the last indexed record, in milliseconds since the epoch.
         index_last_update_timestamp: i64,
+        /// Log position of the last indexed record.
         index_last_update_phyoffset: i64,
     }
 
     /// Header of VIEW_MESSAGE_BY_ID (33).
     ViewMessageRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Byte position of the record in the commit log.
         offset: i64,
     }
 
     /// Header of PUSH_REPLY_MESSAGE_TO_CLIENT (326), sent to the requesting producer.
     ReplyMessageRequestHeader {
+        /// Name of the producer group, including any namespace.
         producer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Template for creating the topic automatically, normally `TBW102`.
         default_topic: String,
+        /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Bits of [`crate::message::sys_flag`].
         sys_flag: i32,
+        /// Creation time by the producer's clock, in milliseconds since the epoch.
         born_timestamp: i64,
+        /// Application-defined value that the broker does not interpret.
         flag: i32,
+        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
         properties: Option<String>,
+        /// Number of retries so far; 0 for a new message.
         reconsume_times: Option<i32>,
+        /// The client's `unitMode` setting.
         unit_mode: Option<bool>,
+        /// The producer's address as the broker saw it.
         born_host: String,
+        /// Advertised address of the broker that stores the message.
         store_host: String,
+        /// Time of the append, in milliseconds since the epoch.
         store_timestamp: i64,
     }
 
     /// Header of RECALL_MESSAGE (370).
     RecallMessageRequestHeader {
+        /// Name of the producer group, including any namespace.
         producer_group: Option<String>,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Token with which a timer message can be recalled before it is due.
         recall_handle: String,
     }
 
+    /// Ext fields of the response to a [`RecallMessageRequestHeader`].
     RecallMessageResponseHeader {
+        /// The message id that the producer generated.
         msg_id: String,
     }
 }
@@ -220,89 +330,141 @@ headers! {
 headers! {
     /// Header of POP_MESSAGE (200050).
     PopMessageRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
         /// -1 for any queue.
         queue_id: i32,
+        /// Upper limit for the number of messages returned.
         max_msg_nums: i32,
+        /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
+        /// How long the broker may hold the request, in milliseconds.
         poll_time: i64,
+        /// When the client made the request, in milliseconds since the epoch.
         born_time: i64,
         /// Where a new group begins: 0 at the first message, 1 at the last.
         init_mode: i32,
+        /// `TAG` or `SQL92`; `None` means `TAG`.
         exp_type: Option<String>,
+        /// The expression: `*`, tags joined by `||`, or an SQL92 condition.
         exp: Option<String>,
+        /// Whether consumption is in FIFO order.
         order: Option<bool>,
+        /// Identifies repeated attempts of the same ordered pop.
         attempt_id: Option<String>,
     }
 
+    /// Ext fields of the response to a [`PopMessageRequestHeader`].
     PopMessageResponseHeader {
+        /// Start of the invisible time, in milliseconds since the epoch.
         pop_time: i64,
+        /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
+        /// Queue of the revive topic, as named in the receipt handle.
         revive_qid: i32,
+        /// Messages that remain to be popped.
         rest_num: i64,
+        /// First popped offset of each queue; entries separated by `;`.
         start_offset_info: Option<String>,
+        /// All popped offsets of each queue; entries separated by `;`.
         msg_offset_info: Option<String>,
+        /// Delivery counts of an ordered pop; entries separated by `;`.
         order_count_info: Option<String>,
     }
 
     /// Header of PEEK_MESSAGE (200052).
     PeekMessageRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue; negative for all queues of the topic.
         queue_id: i32,
+        /// Upper limit for the number of messages returned.
         max_msg_nums: i32,
     }
 
     /// Header of ACK_MESSAGE (200051).
     AckMessageRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Receipt handle with which a popped message is acknowledged.
         extra_info: String,
+        /// Position in the queue, counted in messages.
         offset: i64,
     }
 
     /// Header of CHANGE_MESSAGE_INVISIBLETIME (200053).
     ChangeInvisibleTimeRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Receipt handle with which a popped message is acknowledged.
         extra_info: String,
+        /// Position in the queue, counted in messages.
         offset: i64,
+        /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
     }
 
+    /// Ext fields of the response to a [`ChangeInvisibleTimeRequestHeader`].
     ChangeInvisibleTimeResponseHeader {
+        /// Start of the invisible time, in milliseconds since the epoch.
         pop_time: i64,
+        /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
+        /// Queue of the revive topic, as named in the receipt handle.
         revive_qid: i32,
     }
 
     /// Header of NOTIFICATION (200054).
     NotificationRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue; negative for all queues of the topic.
         queue_id: i32,
+        /// How long the broker may hold the request, in milliseconds.
         poll_time: i64,
+        /// When the client made the request, in milliseconds since the epoch.
         born_time: i64,
+        /// Whether consumption is in FIFO order.
         order: Option<bool>,
+        /// Identifies repeated attempts of the same ordered pop.
         attempt_id: Option<String>,
     }
 
+    /// Ext fields of the response to a [`NotificationRequestHeader`].
     NotificationResponseHeader {
+        /// Whether there are messages to pop.
         has_msg: bool,
+        /// Whether the broker can hold no more requests.
         polling_full: bool,
     }
 
     /// Header of POLLING_INFO (200055).
     PollingInfoRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue; negative for all queues of the topic.
         queue_id: i32,
     }
 
+    /// Ext fields of the response to a [`PollingInfoRequestHeader`].
     PollingInfoResponseHeader {
+        /// Number of held pop requests.
         polling_num: i32,
     }
 }
@@ -312,126 +474,180 @@ pub const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
 /// Ext fields that every response to a send has.
 pub const MSG_REGION: &str = "MSG_REGION";
+/// Tells the client whether the broker has message tracing enabled.
 pub const TRACE_ON: &str = "TRACE_ON";
 
 // Clients, groups and offsets.
 headers! {
     /// Header of UNREGISTER_CLIENT (35).
     UnregisterClientRequestHeader {
+        /// Id of the client instance, usually `ip@instanceName`.
         #[serde(rename = "clientID")]
         client_id: String,
+        /// Name of the producer group, including any namespace.
         producer_group: Option<String>,
+        /// Name of the consumer group, including any namespace.
         consumer_group: Option<String>,
     }
 
     /// Header of GET_CONSUMER_LIST_BY_GROUP (38).
     GetConsumerListByGroupRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
     }
 
     /// Header of NOTIFY_CONSUMER_IDS_CHANGED (40), sent to consumers.
     NotifyConsumerIdsChangedRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
     }
 
     /// Header of QUERY_CONSUMER_OFFSET (14).
     QueryConsumerOffsetRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// If false, a missing offset is never reported as 0.
         set_zero_if_not_found: Option<bool>,
     }
 
+    /// Ext fields of the response to a [`QueryConsumerOffsetRequestHeader`].
     QueryConsumerOffsetResponseHeader {
+        /// Queue offset of the next message that the group will consume.
         offset: i64,
     }
 
     /// Header of UPDATE_CONSUMER_OFFSET (15).
     UpdateConsumerOffsetRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Queue offset of the next message that the group will consume.
         commit_offset: i64,
     }
 
     /// Header of SEARCH_OFFSET_BY_TIMESTAMP (29).
     SearchOffsetRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Store time to search for, in milliseconds since the epoch.
         timestamp: i64,
+        /// Lower (default) or upper end of a run of equal timestamps.
         boundary_type: Option<String>,
     }
 
+    /// Ext fields of the response to a [`SearchOffsetRequestHeader`].
     SearchOffsetResponseHeader {
+        /// Position in the queue, counted in messages.
         offset: i64,
     }
 
     /// Header of GET_MAX_OFFSET (30).
     GetMaxOffsetRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Whether to count only messages that are in the consume queue.
         committed: Option<bool>,
     }
 
+    /// Ext fields of the response to a [`GetMaxOffsetRequestHeader`].
     GetMaxOffsetResponseHeader {
+        /// Offset after the newest message of the queue.
         offset: i64,
     }
 
     /// Header of GET_MIN_OFFSET (31).
     GetMinOffsetRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
     }
 
+    /// Ext fields of the response to a [`GetMinOffsetRequestHeader`].
     GetMinOffsetResponseHeader {
+        /// Offset of the oldest message that the queue still has.
         offset: i64,
     }
 
     /// Header of GET_EARLIEST_MSG_STORETIME (32).
     GetEarliestMsgStoretimeRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
     }
 
+    /// Ext fields of the response to a [`GetEarliestMsgStoretimeRequestHeader`].
     GetEarliestMsgStoretimeResponseHeader {
+        /// Store time of the oldest message, in milliseconds since the epoch.
         timestamp: i64,
     }
 
     /// Header of GET_CONSUMER_RUNNING_INFO (307), in both directions.
     GetConsumerRunningInfoRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: String,
+        /// Whether to include a thread dump.
         jstack_enable: Option<bool>,
     }
 
     /// Header of CONSUME_MESSAGE_DIRECTLY (309), in both directions.
     ConsumeMessageDirectlyResultRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Id of the client instance, usually `ip@instanceName`.
         client_id: Option<String>,
+        /// Offset message id: the broker's address and the log position.
         msg_id: Option<String>,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: Option<String>,
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
         topic_sys_flag: Option<i32>,
+        /// Flag bits of the consumer group (5.x); usually 0.
         group_sys_flag: Option<i32>,
     }
 
     /// Header of RESET_CONSUMER_CLIENT_OFFSET (220) toward clients and
     /// INVOKE_BROKER_TO_RESET_OFFSET (222) toward the broker.
     ResetOffsetRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// Target time in milliseconds since the epoch; -1 for the end of the queue.
         timestamp: i64,
+        /// Whether offsets may also move forward.
         #[serde(default)]
         is_force: bool,
+        /// Explicit target offset instead of a time.
         offset: Option<i64>,
+        /// Index of the queue; negative for all queues of the topic.
         queue_id: Option<i32>,
     }
 
     /// Header of GET_CONSUMER_STATUS_FROM_CLIENT (221) toward clients and
     /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) toward the broker.
     GetConsumerStatusRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// Despite its name a client id; `None` selects all members.
         client_addr: Option<String>,
     }
 }
@@ -440,176 +656,241 @@ headers! {
 headers! {
     /// Header of UPDATE_AND_CREATE_TOPIC (17).
     CreateTopicRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Template for creating the topic automatically, normally `TBW102`.
         #[serde(default)]
         default_topic: String,
+        /// Consumers read the queues with ids below this number.
         read_queue_nums: i32,
+        /// Producers send to the queues with ids below this number.
         write_queue_nums: i32,
+        /// Permission bits: 4 read, 2 write, 1 inherit.
         perm: i32,
+        /// `SINGLE_TAG` or `MULTI_TAG`.
         topic_filter_type: Option<String>,
+        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
         topic_sys_flag: Option<i32>,
+        /// Whether the topic is marked as ordered.
         #[serde(default)]
         order: bool,
+        /// Changes separated by commas: `+key=value` sets, `-key` removes.
         attributes: Option<String>,
+        /// Upstream's switch for overwriting the mapping of a static topic.
         force: Option<bool>,
     }
 
     /// Header of DELETE_TOPIC_IN_BROKER (215).
     DeleteTopicRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Header of GET_ALL_TOPIC_CONFIG (21).
     GetAllTopicConfigRequestHeader {
+        /// Index of the first entry of the page, from 0.
         topic_seq: Option<i32>,
+        /// Version of the table, by which a reader detects changes.
         data_version: Option<String>,
+        /// Page size in entries.
         max_topic_num: Option<i32>,
     }
 
+    /// Ext fields of the response to a [`GetAllTopicConfigRequestHeader`].
     GetAllTopicConfigResponseHeader {
+        /// Number of entries on all pages together.
         total_topic_num: Option<i32>,
     }
 
     /// Header of GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201).
     GetAllSubscriptionGroupRequestHeader {
+        /// Index of the first entry of the page, from 0.
         group_seq: Option<i32>,
+        /// Version of the table, by which a reader detects changes.
         data_version: Option<String>,
+        /// Page size in entries.
         max_group_num: Option<i32>,
     }
 
+    /// Ext fields of the response to a [`GetAllSubscriptionGroupRequestHeader`].
     GetAllSubscriptionGroupResponseHeader {
+        /// Number of entries on all pages together.
         total_group_num: Option<i32>,
     }
 
     /// Header of GET_TOPIC_CONFIG (351).
     GetTopicConfigRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Whether queues of a static topic are meant as logical ones.
         lo: Option<bool>,
     }
 
     /// Header of GET_SUBSCRIPTIONGROUP_CONFIG (352).
     GetSubscriptionGroupConfigRequestHeader {
+        /// Name of the consumer group, including any namespace.
         group: String,
     }
 
     /// Header of GET_BROKER_CONFIG (26). `config_hash` is our own field: the hash of the file with
     /// which the broker started.
     GetBrokerConfigResponseHeader {
+        /// The configuration's data version as JSON.
         #[serde(default)]
         version: String,
+        /// Identifies the content of the broker's configuration file.
         config_hash: Option<String>,
     }
 
     /// Header of DELETE_SUBSCRIPTIONGROUP (207); the field is named `removeOffset` in 4.9 and
     /// `cleanOffset` in 5.x.
     DeleteSubscriptionGroupRequestHeader {
+        /// Name of the consumer group, including any namespace.
         group_name: String,
+        /// Whether to delete the group's offsets too.
         clean_offset: Option<bool>,
+        /// The name of `clean_offset` in 4.9.
         remove_offset: Option<bool>,
     }
 
     /// Header of GET_TOPIC_STATS_INFO (202).
     GetTopicStatsInfoRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Header of GET_CONSUMER_CONNECTION_LIST (203).
     GetConsumerConnectionListRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
     }
 
     /// Header of GET_PRODUCER_CONNECTION_LIST (204).
     GetProducerConnectionListRequestHeader {
+        /// Name of the producer group, including any namespace.
         producer_group: String,
     }
 
     /// Header of GET_CONSUME_STATS (208).
     GetConsumeStatsRequestHeader {
+        /// Name of the consumer group, including any namespace.
         consumer_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Several topic names, separated by `;`.
         topic_list: Option<String>,
     }
 
     /// Header of GET_BROKER_CONSUME_STATS (317).
     GetConsumeStatsInBrokerHeader {
+        /// Whether to include only ordered topics.
         #[serde(default)]
         is_order: bool,
     }
 
     /// Header of QUERY_TOPIC_CONSUME_BY_WHO (300).
     QueryTopicConsumeByWhoRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Header of QUERY_TOPICS_BY_CONSUMER (343).
     QueryTopicsByConsumerRequestHeader {
+        /// Name of the consumer group, including any namespace.
         group: String,
     }
 
     /// Header of QUERY_SUBSCRIPTION_BY_CONSUMER (345).
     QuerySubscriptionByConsumerRequestHeader {
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
     }
 
     /// Header of QUERY_CONSUME_TIME_SPAN (303).
     QueryConsumeTimeSpanRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Name of the consumer group, including any namespace.
         group: String,
     }
 
     /// Header of QUERY_CORRECTION_OFFSET (308).
     QueryCorrectionOffsetHeader {
+        /// Groups to leave out, separated by commas.
         filter_groups: Option<String>,
+        /// The group whose offsets are compared with the others' minimum.
         compare_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Header of CLONE_GROUP_OFFSET (314).
     CloneGroupOffsetRequestHeader {
+        /// The group whose offsets are copied.
         src_group: String,
+        /// The group whose offsets are overwritten.
         dest_group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Whether to copy regardless of the source group's current subscriptions.
         offline: Option<bool>,
     }
 
     /// Header of VIEW_BROKER_STATS_DATA (315).
     ViewBrokerStatsDataRequestHeader {
+        /// The counter, such as `TOPIC_PUT_NUMS`.
         stats_name: String,
+        /// What was counted, such as a topic or `topic@group`.
         stats_key: String,
     }
 
     /// Header of QUERY_CONSUME_QUEUE (321).
     QueryConsumeQueueRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
+        /// Queue offset of the first message to read.
         index: i64,
+        /// Upper limit for the number of units returned.
         count: i32,
+        /// Name of the consumer group, including any namespace.
         consumer_group: Option<String>,
     }
 
     /// Header of RESUME_CHECK_HALF_MESSAGE (323).
     ResumeCheckHalfMessageRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
+        /// Offset message id: the broker's address and the log position.
         msg_id: Option<String>,
     }
 
     /// Header of UPDATE_AND_GET_GROUP_FORBIDDEN (353).
     UpdateGroupForbiddenRequestHeader {
+        /// Name of the consumer group, including any namespace.
         group: String,
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Whether the group may consume the topic.
         readable: Option<bool>,
     }
 
     /// Header of EXCHANGE_BROKER_HA_INFO (906).
     ExchangeHaInfoHeader {
+        /// The master's `host:port` for replication.
         master_ha_address: Option<String>,
+        /// Log position up to which the master had flushed.
         master_flush_offset: Option<i64>,
+        /// The master's `host:port` for clients.
         master_address: Option<String>,
     }
 
     /// Header of RESET_MASTER_FLUSH_OFFSET (908).
     ResetMasterFlushOffsetHeader {
+        /// Log position up to which the master had flushed.
         master_flush_offset: i64,
     }
 }
@@ -618,139 +899,199 @@ headers! {
 headers! {
     /// Header of GET_ROUTEINFO_BY_TOPIC (105).
     GetRouteInfoRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// Whether numeric map keys must be quoted in the response.
         accept_standard_json_only: Option<bool>,
     }
 
     /// Header of REGISTER_BROKER (103).
     RegisterBrokerRequestHeader {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// The broker's `host:port` for clients.
         broker_addr: String,
+        /// The brokers' `brokerClusterName`.
         cluster_name: String,
+        /// The sender's `host:port` for replication.
         #[serde(default)]
         ha_server_addr: String,
+        /// 0 for a master, above 0 for a slave.
         broker_id: i64,
+        /// Milliseconds of silence after which the broker counts as gone.
         heartbeat_timeout_millis: Option<i64>,
+        /// Whether a slave may stand in for an absent master.
         enable_acting_master: Option<bool>,
+        /// Whether the body has the deflated binary form instead of JSON.
         #[serde(default)]
         compressed: bool,
+        /// Checksum of the body; 0 disables the check.
         #[serde(default)]
         body_crc32: i32,
     }
 
+    /// Ext fields of the response to a [`RegisterBrokerRequestHeader`].
     RegisterBrokerResponseHeader {
+        /// The master's `host:port` for replication.
         ha_server_addr: Option<String>,
+        /// The master's `host:port` for clients.
         master_addr: Option<String>,
     }
 
     /// Header of UNREGISTER_BROKER (104).
     UnRegisterBrokerRequestHeader {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// The broker's `host:port` for clients.
         broker_addr: String,
+        /// The brokers' `brokerClusterName`.
         cluster_name: String,
+        /// 0 for a master, above 0 for a slave.
         broker_id: i64,
     }
 
     /// Header of BROKER_HEARTBEAT (904). A 5.3 broker sends only the first three fields.
     BrokerHeartbeatRequestHeader {
+        /// The brokers' `brokerClusterName`.
         cluster_name: String,
+        /// The broker's `host:port` for clients.
         broker_addr: String,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// 0 for a master, above 0 for a slave.
         broker_id: Option<i64>,
+        /// Master epoch in upstream's controller mode.
         epoch: Option<i32>,
+        /// End of the commit log, in bytes.
         max_offset: Option<i64>,
+        /// Position up to which records are visible to consumers.
         confirm_offset: Option<i64>,
+        /// Milliseconds of silence after which the broker counts as gone.
         heartbeat_timeout_mills: Option<i64>,
+        /// Rank in the elections of upstream's controller; lower is preferred.
         election_priority: Option<i32>,
     }
 
     /// Header of QUERY_DATA_VERSION (322).
     QueryDataVersionRequestHeader {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
+        /// The broker's `host:port` for clients.
         broker_addr: String,
+        /// The brokers' `brokerClusterName`.
         cluster_name: String,
+        /// 0 for a master, above 0 for a slave.
         #[serde(default)]
         broker_id: i64,
     }
 
+    /// Ext fields of the response to a [`QueryDataVersionRequestHeader`].
     QueryDataVersionResponseHeader {
+        /// Whether the name server's version differs from the broker's.
         changed: bool,
     }
 
     /// Header of GET_TOPICS_BY_CLUSTER (224).
     GetTopicsByClusterRequestHeader {
+        /// The brokers' `brokerClusterName`.
         cluster: String,
     }
 
     /// Header of DELETE_TOPIC_IN_NAMESRV (216).
     DeleteTopicFromNamesrvRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
+        /// The brokers' `brokerClusterName`.
         cluster_name: Option<String>,
     }
 
     /// Header of REGISTER_TOPIC_IN_NAMESRV (217).
     RegisterTopicRequestHeader {
+        /// Full topic name, including any namespace or retry prefix.
         topic: String,
     }
 
     /// Header of WIPE_WRITE_PERM_OF_BROKER (205).
     WipeWritePermOfBrokerRequestHeader {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
     }
 
+    /// Ext fields of the response to a [`WipeWritePermOfBrokerRequestHeader`].
     WipeWritePermOfBrokerResponseHeader {
+        /// Number of topics affected.
         wipe_topic_count: i32,
     }
 
     /// Header of ADD_WRITE_PERM_OF_BROKER (327).
     AddWritePermOfBrokerRequestHeader {
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
     }
 
+    /// Ext fields of the response to a [`AddWritePermOfBrokerRequestHeader`].
     AddWritePermOfBrokerResponseHeader {
+        /// Number of topics affected.
         add_topic_count: i32,
     }
 
     /// Header of PUT_KV_CONFIG (100).
     PutKvConfigRequestHeader {
+        /// Section of the key-value configuration, such as `ORDER_TOPIC_CONFIG`.
         namespace: String,
+        /// Name of the entry within the namespace.
         key: String,
+        /// The text stored under the key.
         value: String,
     }
 
     /// Header of GET_KV_CONFIG (101).
     GetKvConfigRequestHeader {
+        /// Section of the key-value configuration, such as `ORDER_TOPIC_CONFIG`.
         namespace: String,
+        /// Name of the entry within the namespace.
         key: String,
     }
 
+    /// Ext fields of the response to a [`GetKvConfigRequestHeader`].
     GetKvConfigResponseHeader {
+        /// The text stored under the key.
         value: Option<String>,
     }
 
     /// Header of DELETE_KV_CONFIG (102).
     DeleteKvConfigRequestHeader {
+        /// Section of the key-value configuration, such as `ORDER_TOPIC_CONFIG`.
         namespace: String,
+        /// Name of the entry within the namespace.
         key: String,
     }
 
     /// Header of GET_KVLIST_BY_NAMESPACE (219).
     GetKvListByNamespaceRequestHeader {
+        /// Section of the key-value configuration, such as `ORDER_TOPIC_CONFIG`.
         namespace: String,
     }
 
     /// Header of GET_BROKER_MEMBER_GROUP (901).
     GetBrokerMemberGroupRequestHeader {
+        /// The brokers' `brokerClusterName`.
         cluster_name: String,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: String,
     }
 
     /// Header of NOTIFY_MIN_BROKER_ID_CHANGE (905), sent to the members of a group.
     NotifyMinBrokerIdChangeRequestHeader {
+        /// The lowest id that is now registered under the broker name.
         min_broker_id: Option<i64>,
+        /// The `brokerName` that a master and its slaves share.
         broker_name: Option<String>,
+        /// Client address of the broker with the lowest id.
         min_broker_addr: Option<String>,
+        /// The broker whose departure caused the change, if any.
         offline_broker_addr: Option<String>,
+        /// Replication address of the broker with the lowest id.
         ha_broker_addr: Option<String>,
     }
 
@@ -763,6 +1104,7 @@ headers! {
     /// Header of DLEDGER_ADD_MEMBER (20103), which is sent to the leader. The new member is a
     /// learner until it has caught up.
     DLedgerAddMemberRequestHeader {
+        /// The member's `dLegerSelfId`, such as `n0`.
         id: String,
         /// `host:port` for the other members.
         address: String,
@@ -770,6 +1112,7 @@ headers! {
 
     /// Header of DLEDGER_REMOVE_MEMBER (20104), which is sent to the leader.
     DLedgerRemoveMemberRequestHeader {
+        /// The member's `dLegerSelfId`, such as `n0`.
         id: String,
     }
 }

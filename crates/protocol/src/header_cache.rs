@@ -52,6 +52,10 @@ struct CachedHeader {
 
 impl HeaderCache {
     /// Returns the same as [`HeaderView::parse_dialect`].
+    ///
+    /// # Errors
+    ///
+    /// If the header is truncated or malformed.
     pub fn parse<'a>(
         &'a mut self,
         serialize_type: SerializeType,

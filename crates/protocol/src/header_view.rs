@@ -108,10 +108,15 @@ enum ExtFieldsSource<'a> {
 /// over them cannot fail.
 #[derive(Clone, Copy, Debug)]
 pub struct HeaderView<'a> {
+    /// A [`crate::request_code`], or in a response a [`crate::response_code`].
     pub code: i32,
+    /// Implementation language of the sender.
     pub language: LanguageCode,
+    /// The sender's release as a number; see [`crate::version_name`].
     pub version: i32,
+    /// Request id within a connection, which the response repeats.
     pub opaque: i32,
+    /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
     remark: Option<RawText<'a>>,
     ext: ExtFieldsSource<'a>,
@@ -120,6 +125,11 @@ pub struct HeaderView<'a> {
 }
 
 impl<'a> HeaderView<'a> {
+    /// Validates a binary or plain JSON header without copying it.
+    ///
+    /// # Errors
+    ///
+    /// If the header is truncated or malformed.
     pub fn parse(serialize_type: SerializeType, header: &'a [u8]) -> Result<Self, DecodeError> {
         match serialize_type {
             SerializeType::Json => Self::parse_json(header, &mut HeaderIndex::default()),
@@ -129,6 +139,10 @@ impl<'a> HeaderView<'a> {
 
     /// Parses any header that upstream accepts. A header in fastjson's dialect is first converted
     /// to plain JSON in `strict`.
+    ///
+    /// # Errors
+    ///
+    /// If the header is truncated or malformed.
     pub fn parse_dialect(
         serialize_type: SerializeType,
         header: &'a [u8],
@@ -143,14 +157,17 @@ impl<'a> HeaderView<'a> {
         Self::parse(serialize_type, strict)
     }
 
+    /// Whether [`FLAG_RESPONSE`] is set.
     pub fn is_response(&self) -> bool {
         self.flag & FLAG_RESPONSE != 0
     }
 
+    /// Whether the sender expects no response.
     pub fn is_oneway(&self) -> bool {
         self.flag & FLAG_ONEWAY != 0
     }
 
+    /// Free text, usually the reason for an error.
     pub fn remark(&self) -> Option<Cow<'a, str>> {
         self.remark.map(|text| text.to_cow())
     }
@@ -173,6 +190,10 @@ impl<'a> HeaderView<'a> {
     }
 
     /// Converts the ext fields to a header struct of [`super::header`].
+    ///
+    /// # Errors
+    ///
+    /// If a required field is missing or a value does not fit its type.
     pub fn header<H: DeserializeOwned>(&self) -> Result<H, HeaderError> {
         from_fields(
             self.ext()

@@ -25,10 +25,18 @@ const LARGE: usize = 256 * 1024;
 /// A body that cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum JsonError {
+    /// The text is not JSON, even in fastjson's dialect.
     #[error("malformed JSON at byte {at}: {expected}")]
-    Syntax { at: usize, expected: &'static str },
+    Syntax {
+        /// Byte offset at which parsing stopped.
+        at: usize,
+        /// Description of what would have been accepted.
+        expected: &'static str,
+    },
+    /// Valid JSON that does not fit the target type.
     #[error("unexpected JSON: {0}")]
     Shape(#[from] serde_json::Error),
+    /// A failure outside the JSON itself, such as damaged compression.
     #[error("{0}")]
     Body(String),
 }
@@ -54,6 +62,10 @@ impl QueueKeyStyle {
 }
 
 /// Parses a body in the dialect. `typed.rs` lists the accepted conversions.
+///
+/// # Errors
+///
+/// If the JSON is malformed or does not have the shape of `T`.
 pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
     // Large tables come from brokers and are plain JSON. Parsed as such they need no tree of
     // values, which would have 200 MB for 100,000 rows.
@@ -67,6 +79,10 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
 }
 
 /// Parses any value in the dialect. Some editors write a byte order mark in front of it.
+///
+/// # Errors
+///
+/// If the text is not exactly one well-formed value.
 pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let mut reader = FastjsonParser {

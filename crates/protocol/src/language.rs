@@ -8,13 +8,18 @@ macro_rules! languages {
         /// Upstream's `LanguageCode`. Unknown numbers and names become [`LanguageCode::Other`].
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u8)]
-        pub enum LanguageCode { #[default] $($variant = $number),* }
+        pub enum LanguageCode {
+            #[default]
+            $(#[doc = concat!("`", $name, "` in JSON headers.")] $variant = $number),*
+        }
 
         impl LanguageCode {
+            /// The name used in JSON headers, such as `JAVA`.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),* }
             }
 
+            /// Looks up a name in any letter case; [`Self::Other`] if unknown.
             pub fn from_name(name: &str) -> Self {
                 Self::from_name_bytes(name.as_bytes())
             }
@@ -24,6 +29,7 @@ macro_rules! languages {
                 Self::Other
             }
 
+            /// Looks up the number used in binary headers; [`Self::Other`] if unknown.
             pub fn from_number(number: i64) -> Self {
                 match number { $($number => Self::$variant,)* _ => Self::Other }
             }

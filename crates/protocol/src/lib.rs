@@ -1,4 +1,17 @@
 //! The protocol as functions over data, without sockets, clocks and tasks.
+//!
+//! ```
+//! use protocol::{RemotingCommand, request_code};
+//!
+//! let request = RemotingCommand::request(request_code::PULL_MESSAGE).with_ext("topic", "orders");
+//! let frame = request.to_frame();
+//! // The first four bytes are the length of the rest.
+//! let decoded = RemotingCommand::decode(&frame[4..])?;
+//! assert_eq!(decoded.ext("topic"), Some("orders"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod body;
 pub mod command;

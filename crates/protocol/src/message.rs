@@ -1,5 +1,5 @@
-//! Messages as bytes: the record that is stored in the CommitLog and also sent in answers to pulls,
-//! the properties, message ids, hashes, and the body of a batch.
+//! Messages as bytes: the record that is stored in the CommitLog and also sent in responses to
+//! pulls, the properties, message ids, hashes, and the body of a batch.
 //!
 //! The functions borrow the bytes and check every length.
 
@@ -22,16 +22,25 @@ pub const MAX_PROPERTIES: usize = i16::MAX as usize;
 
 /// Bits of `sysFlag`.
 pub mod sys_flag {
+    /// The producer compressed the body.
     pub const COMPRESSED: i32 = 0x1;
+    /// The topic's filter type is `MULTI_TAG`.
     pub const MULTI_TAGS: i32 = 0x2;
+    /// Transaction state of a half message.
     pub const TRANSACTION_PREPARED: i32 = 0x4;
+    /// Transaction state of a committed message.
     pub const TRANSACTION_COMMIT: i32 = 0x8;
+    /// Transaction state after a rollback: both state bits are set.
     pub const TRANSACTION_ROLLBACK: i32 = 0xC;
     /// Both transaction bits; 0 means no transaction.
     pub const TRANSACTION_MASK: i32 = 0xC;
+    /// The producer's address has 16 bytes instead of 4.
     pub const BORN_HOST_V6: i32 = 0x10;
+    /// The broker's address has 16 bytes instead of 4.
     pub const STORE_HOST_V6: i32 = 0x20;
+    /// The client must split the record into the messages of its batch.
     pub const NEED_UNWRAP: i32 = 0x40;
+    /// The body holds a whole batch that is stored as one record.
     pub const INNER_BATCH: i32 = 0x80;
     /// Compression type: 1 LZ4, 2 ZSTD, 3 ZLIB. A compressed body with 0 is ZLIB from an old
     /// client.
@@ -40,79 +49,142 @@ pub mod sys_flag {
 
 /// Bits of a pull's `sysFlag`.
 pub mod pull_sys_flag {
+    /// The pull also commits `commitOffset`.
     pub const COMMIT_OFFSET: i32 = 1;
+    /// The broker may hold the pull until a message arrives (long polling).
     pub const SUSPEND: i32 = 2;
+    /// The header carries the subscription expression.
     pub const SUBSCRIPTION: i32 = 4;
+    /// The subscription uses a legacy Java filter class.
     pub const CLASS_FILTER: i32 = 8;
+    /// The sender is a lite pull consumer.
     pub const LITE_PULL: i32 = 16;
 }
 
 /// Names of message properties.
 pub mod property {
+    /// Keys for the index, separated by spaces.
     pub const KEYS: &str = "KEYS";
+    /// The tag that subscriptions filter by.
     pub const TAGS: &str = "TAGS";
+    /// `false` if the send need not wait for flush and replication.
     pub const WAIT: &str = "WAIT";
+    /// Delay level, from 1; 0 means no delay.
     pub const DELAY: &str = "DELAY";
+    /// The topic that a retried message was first sent to.
     pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
+    /// Destination topic of a message that waits in a system topic.
     pub const REAL_TOPIC: &str = "REAL_TOPIC";
+    /// Destination queue id of a message that waits in a system topic.
     pub const REAL_QID: &str = "REAL_QID";
+    /// `true` for a transactional message.
     pub const TRAN_MSG: &str = "TRAN_MSG";
+    /// The producer group that is asked for the state of a transaction.
     pub const PGROUP: &str = "PGROUP";
+    /// The queue's minimum offset, added by the client after a pull.
     pub const MIN_OFFSET: &str = "MIN_OFFSET";
+    /// The queue's maximum offset, added by the client after a pull.
     pub const MAX_OFFSET: &str = "MAX_OFFSET";
+    /// Legacy application field of upstream's `Message`.
     pub const BUYER_ID: &str = "BUYER_ID";
+    /// Id that a retried message had at its first delivery.
     pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
+    /// Legacy marker that upstream reserves as a system property.
     pub const TRANSFER_FLAG: &str = "TRANSFER_FLAG";
+    /// Legacy marker that upstream reserves as a system property.
     pub const CORRECTION_FLAG: &str = "CORRECTION_FLAG";
+    /// Legacy marker that upstream reserves as a system property.
     pub const MQ2_FLAG: &str = "MQ2_FLAG";
+    /// Retry count of a message that a client sends to the retry topic itself.
     pub const RECONSUME_TIME: &str = "RECONSUME_TIME";
+    /// The broker's `regionId`.
     pub const MSG_REGION: &str = "MSG_REGION";
+    /// Tells the client whether the broker has message tracing enabled.
     pub const TRACE_ON: &str = "TRACE_ON";
+    /// The message id that the producer generated.
     pub const UNIQ_KEY: &str = "UNIQ_KEY";
+    /// The client's limit of retries before the dead-letter queue.
     pub const MAX_RECONSUME_TIMES: &str = "MAX_RECONSUME_TIMES";
+    /// When the client began to consume the message, in milliseconds since the epoch.
     pub const CONSUME_START_TIME: &str = "CONSUME_START_TIME";
+    /// Queue offset of the first copy of a half message.
     pub const TRAN_PREPARED_QUEUE_OFFSET: &str = "TRAN_PREPARED_QUEUE_OFFSET";
+    /// How often the producer was asked for the state of the transaction.
     pub const TRANSACTION_CHECK_TIMES: &str = "TRANSACTION_CHECK_TIMES";
+    /// Minimum age of a half message before its first check.
     pub const CHECK_IMMUNITY_TIME_IN_SECONDS: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
     /// Copy of the unique key, which 5.x adds to half messages.
     pub const TRANSACTION_ID: &str = "__transactionId__";
+    /// The instance (namespace) that the message belongs to.
     pub const INSTANCE_ID: &str = "INSTANCE_ID";
+    /// Matches a reply message to its request message.
     pub const CORRELATION_ID: &str = "CORRELATION_ID";
+    /// Id of the client that waits for the reply.
     pub const MESSAGE_REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
+    /// How long the requester waits for a reply, in milliseconds.
     pub const MESSAGE_TTL: &str = "TTL";
+    /// When the broker forwarded a reply, in milliseconds since the epoch.
     pub const PUSH_REPLY_TIME: &str = "PUSH_REPLY_TIME";
+    /// Cluster name of the broker that received the message.
     pub const CLUSTER: &str = "CLUSTER";
+    /// `reply` for a reply message.
     pub const MESSAGE_TYPE: &str = "MSG_TYPE";
+    /// Receipt handle with which a popped message is acknowledged.
     pub const POP_CK: &str = "POP_CK";
+    /// The message group within which FIFO order holds.
     pub const SHARDING_KEY: &str = "__SHARDINGKEY";
+    /// Upstream's optional checksum over the record, including its properties.
     pub const CRC32: &str = "__CRC32#";
+    /// Number of messages in an inner batch.
     pub const INNER_NUM: &str = "INNER_NUM";
+    /// Queue offset of the first message of an inner batch.
     pub const INNER_BASE: &str = "INNER_BASE";
+    /// Delivery time in milliseconds since the epoch.
     pub const TIMER_DELIVER_MS: &str = "TIMER_DELIVER_MS";
+    /// Relative delivery time in seconds.
     pub const TIMER_DELAY_SEC: &str = "TIMER_DELAY_SEC";
+    /// Relative delivery time in milliseconds.
     pub const TIMER_DELAY_MS: &str = "TIMER_DELAY_MS";
+    /// The topic that a dead letter came from.
     pub const DLQ_ORIGIN_TOPIC: &str = "DLQ_ORIGIN_TOPIC";
+    /// The id that a message had before it became a dead letter.
     pub const DLQ_ORIGIN_MESSAGE_ID: &str = "DLQ_ORIGIN_MESSAGE_ID";
 }
 
 /// A record that borrows its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordView<'a> {
+    /// [`MAGIC_V1`], or [`MAGIC_V2`] if the topic's length takes two bytes.
     pub magic: i32,
+    /// Stored checksum of the body; see [`Self::crc_ok`].
     pub body_crc: i32,
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
+    /// Application-defined value that the broker does not interpret.
     pub flag: i32,
+    /// Position in the queue, counted in messages.
     pub queue_offset: i64,
+    /// Byte position of the record in the commit log.
     pub physical_offset: i64,
+    /// Bits of [`crate::message::sys_flag`].
     pub sys_flag: i32,
+    /// Creation time by the producer's clock, in milliseconds since the epoch.
     pub born_timestamp: i64,
+    /// The producer's address as the broker saw it.
     pub born_host: SocketAddr,
+    /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
+    /// Advertised address of the broker that stores the message.
     pub store_host: SocketAddr,
+    /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
+    /// Log position of the half message that this record concludes; otherwise 0.
     pub prepared_transaction_offset: i64,
+    /// The payload as the producer sent it.
     pub body: &'a [u8],
+    /// The topic name, normally UTF-8.
     pub topic: &'a [u8],
+    /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
     /// Length of the whole record.
     pub size: usize,
@@ -159,6 +231,10 @@ impl<'a> FieldReader<'a> {
 impl<'a> RecordView<'a> {
     /// Parses the record at the beginning of `bytes`. The CRC is not checked, see
     /// [`RecordView::crc_ok`].
+    ///
+    /// # Errors
+    ///
+    /// If the record is truncated, or its magic number or size is wrong.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let size =
             usize::try_from(FieldReader(bytes).i32()?).map_err(|_| DecodeError::Truncated)?;
@@ -213,10 +289,12 @@ impl<'a> RecordView<'a> {
         })
     }
 
+    /// Whether the body matches its stored checksum.
     pub fn crc_ok(&self) -> bool {
         self.body_crc == body_crc(self.body)
     }
 
+    /// The topic as text, with invalid UTF-8 replaced.
     pub fn topic_str(&self) -> std::borrow::Cow<'a, str> {
         String::from_utf8_lossy(self.topic)
     }
@@ -255,19 +333,33 @@ pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<RecordView<'_>, Deco
 /// computed.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageRecord<'a> {
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
+    /// Application-defined value that the broker does not interpret.
     pub flag: i32,
+    /// Position in the queue, counted in messages.
     pub queue_offset: i64,
+    /// Byte position of the record in the commit log.
     pub physical_offset: i64,
+    /// Bits of [`crate::message::sys_flag`].
     pub sys_flag: i32,
+    /// Creation time by the producer's clock, in milliseconds since the epoch.
     pub born_timestamp: i64,
+    /// The producer's address as the broker saw it.
     pub born_host: SocketAddr,
+    /// Time of the append, in milliseconds since the epoch.
     pub store_timestamp: i64,
+    /// Advertised address of the broker that stores the message.
     pub store_host: SocketAddr,
+    /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
+    /// Log position of the half message that this record concludes; otherwise 0.
     pub prepared_transaction_offset: i64,
+    /// The payload as the producer sent it.
     pub body: &'a [u8],
+    /// The topic name, normally UTF-8.
     pub topic: &'a [u8],
+    /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
 }
 
@@ -295,10 +387,13 @@ impl<'a> From<&RecordView<'a>> for MessageRecord<'a> {
 /// Why a message does not fit into a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
+    /// The topic's length, which exceeds 65,535 bytes.
     #[error("topic of {0} bytes is too long")]
     Topic(usize),
+    /// The length of the properties, which exceeds 32,767 bytes.
     #[error("properties of {0} bytes are too long")]
     Properties(usize),
+    /// The body's length, with which the total size overflows an `i32`.
     #[error("body of {0} bytes is too long")]
     Body(usize),
 }
@@ -324,6 +419,10 @@ impl MessageRecord<'_> {
     }
 
     /// Appends the record.
+    ///
+    /// # Errors
+    ///
+    /// If topic, properties or body are too long for their length fields.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), RecordError> {
         if self.topic.len() > usize::from(u16::MAX) {
             return Err(RecordError::Topic(self.topic.len()));
@@ -525,7 +624,9 @@ pub fn tags_code(tags: Option<&[u8]>) -> i64 {
 /// A message id: the broker's address and the position of the message in its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct MessageId {
+    /// Advertised address of the broker that stores the message.
     pub host: SocketAddr,
+    /// Byte position of the record in the commit log.
     pub offset: i64,
 }
 
@@ -584,8 +685,11 @@ impl fmt::Display for MessageId {
 /// One message in the body of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchMessage<'a> {
+    /// Application-defined value that the broker does not interpret.
     pub flag: i32,
+    /// The payload as the producer sent it.
     pub body: &'a [u8],
+    /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
 }
 
@@ -623,6 +727,10 @@ fn batch_message<'a>(fields: &mut FieldReader<'a>) -> Result<BatchMessage<'a>, D
 }
 
 /// Appends a message to the body of a batch.
+///
+/// # Errors
+///
+/// If properties or body are too long for their length fields.
 pub fn push_batch_message(
     out: &mut Vec<u8>,
     message: &BatchMessage<'_>,

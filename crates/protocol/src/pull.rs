@@ -12,23 +12,40 @@ use super::{HeaderView, LanguageCode, VERSION};
 /// Header of PULL_MESSAGE (11) and LITE_PULL_MESSAGE (361).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PullHeader<'a> {
+    /// Name of the consumer group, including any namespace.
     pub consumer_group: Cow<'a, str>,
+    /// Full topic name, including any namespace or retry prefix.
     pub topic: Cow<'a, str>,
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
+    /// Queue offset of the first message to read.
     pub queue_offset: i64,
+    /// Upper limit for the number of messages returned.
     pub max_msg_nums: i32,
+    /// Bits of [`crate::message::pull_sys_flag`].
     pub sys_flag: i32,
+    /// Consumer offset to store if the `COMMIT_OFFSET` bit is set.
     pub commit_offset: i64,
+    /// How long the broker may hold the pull if the `SUSPEND` bit is set.
     pub suspend_timeout_millis: i64,
+    /// Filter expression, used if the `SUBSCRIPTION` bit is set.
     pub subscription: Option<Cow<'a, str>>,
+    /// Version of the subscription: the client's time in milliseconds since the epoch.
     pub sub_version: i64,
+    /// `TAG` or `SQL92`; `None` means `TAG`.
     pub expression_type: Option<Cow<'a, str>>,
+    /// Size limit for the returned messages; older clients send none.
     pub max_msg_bytes: Option<i32>,
+    /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
 }
 
 impl<'a> PullHeader<'a> {
     /// Group, topic, queue and offset are required. Other missing fields count as zero.
+    ///
+    /// # Errors
+    ///
+    /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &HeaderView<'a>) -> Result<Self, HeaderError> {
         let mut header = PullHeader {
             consumer_group: Cow::Borrowed(""),
@@ -77,16 +94,25 @@ impl<'a> PullHeader<'a> {
 /// A response to a pull, without its body.
 #[derive(Clone, Copy, Debug)]
 pub struct PullResponse<'a> {
+    /// Request id within a connection, which the response repeats.
     pub opaque: i32,
+    /// Header format of the request, which the response uses too.
     pub serialize_type: SerializeType,
+    /// A [`crate::response_code`].
     pub code: i32,
     /// Like upstream, the remark is the name of the store's status (`FOUND`, `OFFSET_RESET`, …).
     pub remark: Option<&'a str>,
+    /// The broker to pull from next; 0 is the master.
     pub suggest_which_broker_id: i64,
+    /// Queue offset at which the next read should start.
     pub next_begin_offset: i64,
+    /// Offset of the oldest message that the queue still has.
     pub min_offset: i64,
+    /// Offset after the newest message of the queue.
     pub max_offset: i64,
+    /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
     pub topic_sys_flag: i32,
+    /// Flag bits of the consumer group (5.x); usually 0.
     pub group_sys_flag: i32,
 }
 

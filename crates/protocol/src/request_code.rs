@@ -2,7 +2,10 @@
 
 macro_rules! codes {
     ($($name:ident = $code:literal,)*) => {
-        $(pub const $name: i32 = $code;)*
+        $(
+            #[doc = concat!("Request code ", stringify!($code), ".")]
+            pub const $name: i32 = $code;
+        )*
 
         /// The name of a code, for logs and for labels of metrics. Unknown codes share one label.
         pub fn name(code: i32) -> &'static str {

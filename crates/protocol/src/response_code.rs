@@ -3,7 +3,10 @@
 
 macro_rules! codes {
     ($($name:ident = $code:literal,)*) => {
-        $(pub const $name: i32 = $code;)*
+        $(
+            #[doc = concat!("Response code ", stringify!($code), ".")]
+            pub const $name: i32 = $code;
+        )*
 
         /// The name of a code, for messages and logs.
         pub fn name(code: i32) -> &'static str {

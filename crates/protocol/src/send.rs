@@ -17,20 +17,33 @@ use super::{HeaderView, LanguageCode, VERSION, request_code};
 /// names.
 #[derive(Clone, Debug)]
 pub struct SendHeader<'a> {
+    /// Name of the sender's group, not yet unescaped.
     pub producer_group: RawText<'a>,
+    /// Full topic name, including any namespace or retry prefix.
     pub topic: Cow<'a, str>,
+    /// Template for creating the topic automatically, normally `TBW102`.
     pub default_topic: RawText<'a>,
+    /// Number of queues requested for an automatically created topic.
     pub default_topic_queue_nums: i32,
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
+    /// Bits of [`crate::message::sys_flag`].
     pub sys_flag: i32,
+    /// Creation time by the producer's clock, in milliseconds since the epoch.
     pub born_timestamp: i64,
+    /// Application-defined value that the broker does not interpret.
     pub flag: i32,
     /// Not decoded yet: [`RawText::append_to`] decodes it directly into the record.
     pub properties: RawText<'a>,
+    /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
+    /// The client's `unitMode` setting.
     pub unit_mode: bool,
+    /// The client's limit of retries before the dead-letter queue.
     pub max_reconsume_times: Option<i32>,
+    /// Whether the body holds several messages.
     pub batch: bool,
+    /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
     /// Set if the connection repeats a known send.
     pub(super) repetition: Option<RepeatedSendHeader<'a>>,
@@ -74,6 +87,10 @@ pub(super) fn short_field_name(letters: bool, name: &[u8]) -> Option<u8> {
 
 impl<'a> SendHeader<'a> {
     /// Only `topic` and `queueId` are required. Other missing fields count as zero or empty.
+    ///
+    /// # Errors
+    ///
+    /// If a required field is missing or a value does not fit its type.
     pub fn parse(view: &HeaderView<'a>) -> Result<Self, HeaderError> {
         if let Some(header) = view.repetition.and_then(RepeatedSendHeader::send) {
             return Ok(header);
@@ -143,17 +160,27 @@ impl<'a> SendHeader<'a> {
 /// A response to a send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendResponse<'a> {
+    /// Request id within a connection, which the response repeats.
     pub opaque: i32,
+    /// Header format of the request, which the response uses too.
     pub serialize_type: SerializeType,
+    /// A [`crate::response_code`].
     pub code: i32,
+    /// Free text, usually the reason for an error.
     pub remark: Option<&'a str>,
+    /// Offset message id in hexadecimal; for a batch, the ids separated by commas.
     pub msg_id: &'a str,
+    /// The queue that received the message.
     pub queue_id: i32,
+    /// Queue offset of the message, or of the first one of a batch.
     pub queue_offset: i64,
+    /// Id by which the producer refers to the transaction; omitted if `None`.
     pub transaction_id: Option<&'a str>,
     /// The handle to recall a message with a delivery time.
     pub recall_handle: Option<&'a str>,
+    /// The broker's `regionId`.
     pub region: &'a str,
+    /// Tells the client whether the broker has message tracing enabled.
     pub trace_on: bool,
 }
 

@@ -30,6 +30,7 @@ impl<'a> RawText<'a> {
         self.bytes
     }
 
+    /// Whether the text has no bytes; needs no unescaping.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }

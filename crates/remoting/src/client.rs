@@ -26,6 +26,7 @@ use crate::tls::{MaybeTlsStream, TlsContext};
 /// Apache's own clients refuse.
 const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
+/// Settings that apply to all connections of a [`RemotingClient`].
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Limits of each connection for frames, idle time and output.
@@ -35,6 +36,7 @@ pub struct ClientConfig {
     pub connect_timeout: Duration,
     /// Format of request headers. Default: JSON.
     pub serialize_type: SerializeType,
+    /// Resolves the host names of the addresses that the client connects to.
     pub resolver: HostResolver,
     /// Source address of connections. Tests and the laptop runner give each node its own.
     pub bind: Option<std::net::IpAddr>,
@@ -127,6 +129,7 @@ impl Default for RemotingClient {
 }
 
 impl RemotingClient {
+    /// Creates a client; connections are opened on first use.
     pub fn new(config: ClientConfig) -> Self {
         Self {
             inner: Arc::new(RemotingClientInner {
@@ -160,6 +163,7 @@ impl RemotingClient {
         *self.inner.service.handler.write() = Some(Arc::new(handler));
     }
 
+    /// Resolves the host names of the addresses that the client connects to.
     pub fn resolver(&self) -> &HostResolver {
         &self.inner.config.resolver
     }
@@ -177,6 +181,10 @@ impl RemotingClient {
 
     /// Sends a request to `address` (`host:port`) and waits for the response. The limit includes
     /// the time for opening a connection.
+    ///
+    /// # Errors
+    ///
+    /// If connecting fails, or as [`Connection::invoke`].
     pub async fn invoke(
         &self,
         address: &str,
@@ -195,6 +203,10 @@ impl RemotingClient {
     }
 
     /// Sends a request without a response. Success means that it was queued.
+    ///
+    /// # Errors
+    ///
+    /// If connecting fails or the request cannot be queued.
     pub async fn oneway(
         &self,
         address: &str,
@@ -210,6 +222,10 @@ impl RemotingClient {
     }
 
     /// The open connection to `address`; opens one if there is none.
+    ///
+    /// # Errors
+    ///
+    /// If name resolution, connecting or the TLS handshake fails or times out.
     pub async fn connection(&self, address: &str) -> Result<Arc<Connection>, InvokeError> {
         let slot = Arc::clone(
             self.inner

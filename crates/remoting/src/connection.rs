@@ -57,12 +57,16 @@ const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 /// Why a call of [`Connection::invoke`] has no response.
 #[derive(Debug, thiserror::Error)]
 pub enum InvokeError {
+    /// No connection to this address could be opened.
     #[error("no connection to {0}: {1}")]
     Connect(String, std::io::Error),
+    /// The connection to this address closed; the request may have been processed.
     #[error("connection to {0} closed before the answer came")]
     Closed(String),
+    /// This address did not respond in time; the request may still be processed.
     #[error("{0} did not answer within {1:?}")]
     Timeout(String, Duration),
+    /// The request to this address, of this many bytes, does not fit into a frame.
     #[error(
         "the request to {0} has {1} bytes, but a frame can have only {MAX_BODY}: send it in several requests"
     )]
@@ -287,14 +291,17 @@ impl Connection {
         self.id
     }
 
+    /// The socket address of the other end.
     pub fn peer(&self) -> SocketAddr {
         self.peer
     }
 
+    /// The socket address of this end.
     pub fn local(&self) -> SocketAddr {
         self.local
     }
 
+    /// False once the connection has been closed.
     pub fn is_open(&self) -> bool {
         self.open.load(Ordering::Acquire)
     }
@@ -382,6 +389,10 @@ impl Connection {
     }
 
     /// Sends a request and waits for its response. The connection assigns the opaque.
+    ///
+    /// # Errors
+    ///
+    /// If no response arrives; see [`InvokeError`]. A response with an error code is `Ok`.
     pub async fn invoke(
         &self,
         mut command: RemotingCommand,
@@ -477,8 +488,11 @@ impl Drop for PendingResponse<'_> {
 /// A request that borrows from the read buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestView<'a> {
+    /// The validated header with its ext fields.
     pub header: HeaderView<'a>,
+    /// The bytes after the header; may be empty.
     pub body: &'a [u8],
+    /// Header format of the request, which the response uses too.
     pub serialize_type: SerializeType,
     /// Length of the frame, including the length field.
     pub frame_len: usize,
@@ -496,6 +510,7 @@ impl RequestView<'_> {
         )
     }
 
+    /// What is needed to respond after the read buffer is released.
     pub fn reply_key(&self) -> ReplyKey {
         ReplyKey {
             opaque: self.header.opaque,

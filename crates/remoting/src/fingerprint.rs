@@ -9,6 +9,7 @@ use std::path::Path;
 pub struct FileFingerprint(Option<(u64, i64, i64, u64)>);
 
 impl FileFingerprint {
+    /// Reads inode, modification time and size. All missing files compare equal.
     pub fn of(path: &Path) -> Self {
         let found = std::fs::metadata(path).ok();
         Self(found.map(|m| (m.ino(), m.mtime(), m.mtime_nsec(), m.len())))

@@ -44,8 +44,23 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 
 /// The state of a process. The text of an error is the body of the response.
 pub trait HealthCheck: Send + Sync + 'static {
+    /// The liveness probe.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the process should be restarted.
     fn live(&self) -> Result<(), String>;
+    /// The readiness probe.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the process should get no traffic.
     fn ready(&self) -> Result<(), String>;
+    /// The startup probe.
+    ///
+    /// # Errors
+    ///
+    /// The reason why startup is not complete.
     fn started(&self) -> Result<(), String>;
     /// Metrics in OpenMetrics format. This may block; it has a thread of its own, and is called
     /// once at a time.
@@ -78,6 +93,10 @@ impl Drop for ProbeServer {
 }
 
 /// Binds `address` and serves on a new thread until the result is dropped.
+///
+/// # Errors
+///
+/// If the address cannot be bound or the thread cannot be started.
 pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<ProbeServer> {
     let (listener, address) = listen::bind(address)?;
     start(listener, address, health, false)

@@ -77,11 +77,16 @@ impl<S: RemotingService> InProcessClient<S> {
         }
     }
 
+    /// False once the connection has been closed.
     pub fn is_open(&self) -> bool {
         self.client.is_open()
     }
 
     /// Lets the service handle a request. The result waits for the response.
+    ///
+    /// # Errors
+    ///
+    /// If the connection is closed or the request is not a valid frame.
     pub fn send_request(
         &self,
         mut command: RemotingCommand,
@@ -160,6 +165,11 @@ impl<S: RemotingService> Drop for InProcessClient<S> {
 pub struct InProcessCall<'a>(PendingResponse<'a>);
 
 impl InProcessCall<'_> {
+    /// Waits up to `timeout` for the service to respond.
+    ///
+    /// # Errors
+    ///
+    /// If no response arrives; see [`InvokeError`]. A response with an error code is `Ok`.
     pub async fn response(self, timeout: Duration) -> Result<RemotingCommand, InvokeError> {
         self.0.response(timeout).await
     }

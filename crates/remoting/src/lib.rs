@@ -3,6 +3,23 @@
 //! [`server`] and [`client`] exchange frames over tokio, and [`in_process`] does so inside one
 //! process. [`resolver`] resolves names, [`listen`] opens ports, [`tls`] encrypts connections and
 //! [`signature`] signs requests. [`http`] serves probes and [`metrics`].
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use protocol::{RemotingCommand, request_code};
+//! use remoting::{ClientConfig, RemotingClient};
+//!
+//! # async fn example() -> Result<(), remoting::InvokeError> {
+//! let client = RemotingClient::new(ClientConfig::default());
+//! let request = RemotingCommand::request(request_code::GET_ALL_TOPIC_CONFIG);
+//! let response = client.invoke("127.0.0.1:10911", request, Duration::from_secs(3)).await?;
+//! assert!(response.is_success());
+//! # Ok(())
+//! # }
+//! ```
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod client;
 pub mod connection;

@@ -22,6 +22,10 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const RELEASE: &str = "RELEASE";
 
 /// Opens a non-blocking socket. Returns its address with the real port if port 0 was requested.
+///
+/// # Errors
+///
+/// If the address is in use or cannot be bound for another reason.
 pub fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && is_released(address) => {

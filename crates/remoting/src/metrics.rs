@@ -16,7 +16,7 @@ use protocol::request_code;
 /// Names and values of the labels of one series.
 pub type MetricLabels = Vec<(&'static str, String)>;
 
-/// The content of one answer to `/metrics`, in OpenMetrics format. Names of counters are given
+/// The content of one response to `/metrics`, in OpenMetrics format. Names of counters are given
 /// without `_total`, which the format adds.
 #[derive(Debug)]
 pub struct MetricsPage(Registry);

@@ -33,12 +33,14 @@ pub fn addresses(list: &str) -> Vec<String> {
         .collect()
 }
 
+/// Resolves host names with an optional hosts file and the system's resolver.
 #[derive(Clone, Debug, Default)]
 pub struct HostResolver {
     hosts_file: Option<PathBuf>,
 }
 
 impl HostResolver {
+    /// Uses the hosts file that [`HOSTS_FILE_ENV`] names, if it is not empty.
     pub fn from_env() -> Self {
         Self {
             hosts_file: std::env::var_os(HOSTS_FILE_ENV)
@@ -47,6 +49,7 @@ impl HostResolver {
         }
     }
 
+    /// Consults this hosts file before the system's resolver.
     pub fn with_hosts_file(path: impl Into<PathBuf>) -> Self {
         Self {
             hosts_file: Some(path.into()),
@@ -54,6 +57,10 @@ impl HostResolver {
     }
 
     /// All addresses for `host:port`. A name without an address is an error.
+    ///
+    /// # Errors
+    ///
+    /// If the address is malformed, or the lookup fails or finds nothing.
     pub async fn lookup(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let invalid = |what: &str| {
             io::Error::new(
@@ -95,6 +102,10 @@ impl HostResolver {
     /// All addresses of a list `host:port;host2:port`, in order and without duplicates. It fails
     /// only if no name can be resolved, because one wrong name must not prevent the use of the
     /// other name servers.
+    ///
+    /// # Errors
+    ///
+    /// If a lookup fails and no other entry yields an address.
     pub async fn resolve(&self, list: &str) -> io::Result<Vec<SocketAddr>> {
         let mut all: Vec<SocketAddr> = Vec::new();
         let mut failure = None;

@@ -21,6 +21,10 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Serves until `shutdown`. Then it accepts no more connections, closes the open ones and waits for
 /// their tasks.
+///
+/// # Errors
+///
+/// None at present: a failed `accept` is retried.
 pub async fn serve<S: RemotingService>(
     listener: TcpListener,
     config: ServerConfig,

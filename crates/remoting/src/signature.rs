@@ -23,8 +23,11 @@ const UNIQUE_KEY_QUERY: &[u8] = b"_UNIQUE_KEY_QUERY";
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Credentials {
+    /// The user name, sent in clear text as `AccessKey`.
     pub access_key: String,
+    /// The HMAC key, which is not sent with the request.
     pub secret_key: String,
+    /// Token of temporary credentials, sent as `SecurityToken`.
     #[serde(default)]
     pub security_token: Option<String>,
 }
@@ -67,6 +70,7 @@ impl fmt::Debug for SigningKey {
 }
 
 impl SigningKey {
+    /// Prepares the HMAC state for a secret of any length.
     pub fn new(text: &str) -> Self {
         // A key of any length is valid, so this never returns the default.
         Self(Hmac::new_from_slice(text.as_bytes()).unwrap_or_else(|_| Hmac::new(&[0; 64].into())))
@@ -106,6 +110,7 @@ pub struct SignedRequest<'a> {
 }
 
 impl<'a> SignedRequest<'a> {
+    /// Collects the signature and what it covers, without verifying it.
     pub fn read(header: &HeaderView<'a>, body: &'a [u8]) -> Self {
         let mut signed = Self {
             fields: Vec::with_capacity(20),

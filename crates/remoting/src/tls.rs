@@ -1,8 +1,8 @@
 //! TLS with the settings of Apache's servers. One port serves connections with and without it: the
 //! first byte of a connection decides.
 //!
-//! [`Tls`] has the certificates of a process. It reads them again when their files change; open
-//! connections stay open. [`MaybeTlsStream`] is a connection that may be encrypted.
+//! [`TlsContext`] has the certificates of a process. It reads them again when their files change;
+//! open connections stay open. [`MaybeTlsStream`] is a connection that may be encrypted.
 
 mod certificates;
 mod settings;
@@ -65,7 +65,9 @@ impl<T> LoadedTlsConfig<T> {
 /// The certificate, key and authority of a client as texts in PEM format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemBundle {
+    /// The certificate chain in PEM format, leaf first.
     pub certificate: String,
+    /// The certificate's private key in PEM format.
     pub key: String,
     /// The authority of the servers. Without it every server is accepted.
     pub trust: Option<String>,
@@ -130,12 +132,20 @@ impl std::fmt::Debug for TlsContext {
 
 impl TlsContext {
     /// For a server: it accepts connections, and may open some to other servers.
+    ///
+    /// # Errors
+    ///
+    /// If a required certificate, key or authority is missing or unusable.
     pub fn for_server(settings: TlsSettings) -> Result<Arc<Self>, TlsSetupError> {
         let accepts = settings.mode != TlsMode::Disabled;
         Self::load(settings, accepts).map(Arc::new)
     }
 
     /// For a program that only opens connections. It needs none of the server's files.
+    ///
+    /// # Errors
+    ///
+    /// If a required certificate, key or authority is missing or unusable.
     pub fn for_client(settings: TlsSettings) -> Result<Arc<Self>, TlsSetupError> {
         Self::load(settings, false).map(Arc::new)
     }
@@ -146,6 +156,10 @@ impl TlsContext {
     }
 
     /// For a program that only opens connections, and has its certificate in memory.
+    ///
+    /// # Errors
+    ///
+    /// If a required certificate, key or authority is missing or unusable.
     pub fn from_pem(texts: &PemBundle) -> Result<Arc<Self>, TlsSetupError> {
         let client = certificates::client_from_pem(texts)?;
         Ok(Arc::new(Self::without_files(Some(client))))
@@ -244,6 +258,10 @@ impl TlsContext {
 
     /// Reads the files again if they have changed. If they cannot be used, the previous
     /// certificates stay in use. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the changed files are unreadable, unusable or fail the expiry check.
     pub fn refresh(&self) -> Result<bool, TlsSetupError> {
         let now = file_fingerprints(&self.settings);
         if std::mem::replace(&mut *self.seen.lock(), now.clone()) == now {
@@ -369,6 +387,10 @@ impl TlsContext {
     }
 
     /// Accepts a new connection of a client. If it is refused, the log says why.
+    ///
+    /// # Errors
+    ///
+    /// If the TLS mode does not allow the connection, or the handshake fails.
     pub async fn accept_or_log(
         &self,
         stream: TcpStream,
@@ -378,6 +400,10 @@ impl TlsContext {
 
     /// The same for a slave, or a member of the group. It may need a certificate even if other
     /// clients need none.
+    ///
+    /// # Errors
+    ///
+    /// If the TLS mode does not allow the connection, or the handshake fails.
     pub async fn accept_peer_or_log(
         &self,
         stream: TcpStream,
@@ -406,6 +432,10 @@ impl TlsContext {
     }
 
     /// Encrypts a new connection to `address` (`host:port`), if this process connects with TLS.
+    ///
+    /// # Errors
+    ///
+    /// If the TLS handshake fails.
     pub async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<MaybeTlsStream> {
         let Some(client) = &self.client else {
             return Ok(MaybeTlsStream::Plain(stream));

@@ -52,9 +52,9 @@ pub struct PullJob {
     /// The consumer has committed an offset beyond the end of the queue, so it has read messages
     /// that the log lost.
     pub outlived_log: bool,
-    /// Most messages of one answer.
+    /// Most messages of one response.
     pub max_count: u32,
-    /// Most bytes of one answer.
+    /// Most bytes of one response.
     pub max_bytes: usize,
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,

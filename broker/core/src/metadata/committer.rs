@@ -1,7 +1,7 @@
 //! Decides changes of topics, consumer groups and users before the broker shows them.
 //!
 //! A broker with its own files decides alone ([`LocalFileCommitter`]). The members of a dledger
-//! group commit each change to their log (`dledger::metadata`). The tables of topics, groups and
+//! group commit each change to their log (`dledger::metadata`). The managers of topics, groups and
 //! users only use the trait [`MetadataCommitter`].
 
 use std::collections::BTreeMap;
@@ -225,12 +225,12 @@ pub type CommitFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CommitUnknown
 
 /// Decides changes of topics, groups and users, and makes them durable.
 pub trait MetadataCommitter: Send + Sync {
-    /// Whether several brokers share the tables through a log. Then every member applies committed
-    /// changes itself and deletes the data of deleted topics, and the implementation of this trait
-    /// writes the files.
+    /// Whether several brokers share the metadata through a log. Then every member applies
+    /// committed changes itself and deletes the data of deleted topics, and the implementation of
+    /// this trait writes the files.
     fn is_shared(&self) -> bool;
 
-    /// Whether the files of the tables must be ignored at the start.
+    /// Whether the files of the metadata must be ignored at the start.
     fn starts_empty(&self) -> bool;
 
     /// Accepts changes. The caller holds the lock of its table, and shows the changes before it

@@ -8,7 +8,7 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 
 /// Offsets of one group on one topic, by queue.
 type OffsetsByQueue = BTreeMap<i32, i64>;
-/// Offsets with keys `topic@group`, as in answers to GET_ALL_CONSUMER_OFFSET (43).
+/// Offsets with keys `topic@group`, as in responses to GET_ALL_CONSUMER_OFFSET (43).
 pub type OffsetTable = BTreeMap<String, OffsetsByQueue>;
 
 /// Means that the master had no offset.

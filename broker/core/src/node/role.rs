@@ -34,7 +34,7 @@ impl ReplicaRole {
 /// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MasterAddress {
-    /// `host:port` of the master's main port, from which a slave copies tables.
+    /// `host:port` of the master's main port, from which a slave copies metadata.
     pub address: Option<String>,
     /// `host:port` of the master's replication port.
     pub ha_address: Option<String>,

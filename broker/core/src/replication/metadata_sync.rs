@@ -1,4 +1,4 @@
-//! The state of a slave's copies of its master's tables, for requests and registrations.
+//! The state of a slave's copies of its master's metadata, for requests and registrations.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct MetadataSyncState {
     /// The connection of the master's last response.
     connection: Mutex<Option<Arc<Connection>>>,
     answers: AtomicBool,
-    /// When all tables were last copied, in ms since 1970; 0 for never.
+    /// When all metadata was last copied, in ms since 1970; 0 for never.
     copied_ms: AtomicI64,
 }
 
@@ -62,7 +62,7 @@ impl MetadataSyncState {
             && self.connection.lock().as_ref().is_some_and(|c| c.is_open())
     }
 
-    /// When all tables were last copied, in ms since 1970; 0 for never.
+    /// When all metadata was last copied, in ms since 1970; 0 for never.
     pub fn last_sync_ms(&self) -> i64 {
         self.copied_ms.load(Ordering::Acquire)
     }
@@ -73,7 +73,7 @@ impl MetadataSyncState {
         *self.connection.lock() = connection;
     }
 
-    /// Notes that all tables were copied at this time, in ms since 1970.
+    /// Notes that all metadata was copied at this time, in ms since 1970.
     pub fn record_sync(&self, now_ms: i64) {
         self.copied_ms.store(now_ms, Ordering::Release);
     }

@@ -12,7 +12,7 @@ use crate::gate::GateClosed;
 
 impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Proposes one membership change and returns its index. The change is in force when
-    /// [`Output::conf`](super::Output::conf) reports it.
+    /// [`RaftOutput::conf`](super::Output::conf) reports it.
     pub fn propose(
         &mut self,
         change: MembershipChange,

@@ -43,7 +43,7 @@ impl<L: EntryLog, F: HardStateStore> RaftMember<L, F> {
                 .read
                 .is_some_and(|(_, term)| term == self.raw.raft.term);
         // The request is not repeated with each heartbeat, because the leader needs a round of
-        // heartbeats for its answer.
+        // heartbeats for its response.
         if self.sound() || answered || self.ticks < self.asked_at + HEARTBEAT_TICKS as u64 {
             return;
         }

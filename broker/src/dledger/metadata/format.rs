@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MetadataCheckpoint {
-    /// The saved tables contain all changes up to this entry; they may contain later ones.
+    /// The saved metadata contains all changes up to this entry; it may contain later ones.
     pub index: u64,
     /// Where this entry ends in the log. The log is flushed and committed up to here. A backup
-    /// needs at least this part of it, so that the log contains all changes that the saved tables
-    /// contain.
+    /// needs at least this part of it, so that the log contains all changes that the saved metadata
+    /// contains.
     pub end: u64,
     /// The last entry of every row has this index or a higher one; 0 if no row came from an entry.
     pub oldest: u64,
@@ -49,7 +49,7 @@ impl MetadataCheckpoint {
     }
 }
 
-/// The files of the tables.
+/// The files of the metadata.
 #[derive(Clone, Debug)]
 pub struct MetadataFiles {
     /// The directory of the log, with [`MetadataCheckpoint`].

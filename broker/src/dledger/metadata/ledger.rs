@@ -1,4 +1,4 @@
-//! The tables of topics, groups and users that follow from the log, and the later changes of this
+//! The topics, groups and users that follow from the log, and the later changes of this
 //! member. This is plain data without I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -23,7 +23,7 @@ struct MetadataRow<T> {
     pub(super) bytes: u64,
 }
 
-/// Topics, groups and users as they follow from the log up to some index. Two tables are equal if
+/// Topics, groups and users as they follow from the log up to some index. Two values are equal if
 /// their rows are, whatever entries the rows came from.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataTables {
@@ -43,8 +43,8 @@ impl PartialEq for MetadataTables {
 }
 
 impl MetadataTables {
-    /// Creates tables with these rows, as if all came from the entry `index`; 0 for rows that came
-    /// from no entry.
+    /// Creates metadata with these rows, as if all came from the entry `index`; 0 for rows that
+    /// came from no entry.
     pub fn of(
         index: u64,
         topics: impl IntoIterator<Item = TopicConfig>,
@@ -56,7 +56,7 @@ impl MetadataTables {
         tables
     }
 
-    /// The same tables with these users.
+    /// The same metadata with these users.
     #[must_use]
     pub fn with_users(mut self, index: u64, users: impl IntoIterator<Item = User>) -> Self {
         users.into_iter().for_each(|u| self.put_user(index, u));
@@ -200,11 +200,11 @@ struct MetadataProposal {
     shown: bool,
 }
 
-/// A member's knowledge of the tables: the committed tables, and its own changes that are not
+/// A member's knowledge of the metadata: the committed metadata, and its own changes that are not
 /// committed yet.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataLedger {
-    /// The committed tables, shared with the thread that saves them.
+    /// The committed metadata, shared with the thread that saves it.
     pub(super) agreed: Arc<MetadataTables>,
     applied: u64,
     /// The log contains every row, see [`MetadataChanges::whole`].
@@ -213,7 +213,7 @@ pub struct MetadataLedger {
 }
 
 impl MetadataLedger {
-    /// Begins with tables that were saved.
+    /// Begins with metadata that was saved.
     pub fn new(agreed: MetadataTables, applied: u64, complete: bool) -> Self {
         Self {
             agreed: Arc::new(agreed),
@@ -223,12 +223,12 @@ impl MetadataLedger {
         }
     }
 
-    /// The committed tables, as far as they are applied here.
+    /// The committed metadata, as far as it is applied here.
     pub fn committed(&self) -> &Arc<MetadataTables> {
         &self.agreed
     }
 
-    /// The last entry that is applied to the committed tables.
+    /// The last entry that is applied to the committed metadata.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -238,7 +238,7 @@ impl MetadataLedger {
         self.complete
     }
 
-    /// The tables that a leader shows: the committed ones with its own changes.
+    /// The metadata that a leader shows: the committed state with its own changes.
     pub fn visible(&self) -> MetadataTables {
         let mut tables = MetadataTables::clone(&self.agreed);
         for proposed in &self.proposed {
@@ -313,7 +313,7 @@ impl MetadataLedger {
         self.proposed.drain(keep..).map(|p| p.changes).collect()
     }
 
-    /// Starts again with empty tables: the log was reset and begins behind this index, and its
+    /// Starts again with empty metadata: the log was reset and begins behind this index, and its
     /// entries contain all rows.
     pub fn reset(&mut self, index: u64) {
         *self = Self::new(MetadataTables::default(), index, true);

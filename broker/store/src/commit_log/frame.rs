@@ -134,7 +134,9 @@ pub(crate) fn begins_frame(bytes: &[u8]) -> bool {
 /// Index and term of an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
+    /// Sequence number in the Raft log.
     pub index: u64,
+    /// Term of the leader that created the entry.
     pub term: u64,
 }
 
@@ -143,6 +145,10 @@ pub struct EntryId {
 pub trait FrameAppendHook: Send + Sync {
     /// The frame of `entry` will start at `position` and have `len` bytes. After `Ok`, the append
     /// cannot fail any more.
+    ///
+    /// # Errors
+    ///
+    /// An error rejects the append and is returned to its caller.
     fn stamp(&self, entry: EntryId, kind: u32, position: u64, len: u32) -> Result<(), PutError>;
 }
 

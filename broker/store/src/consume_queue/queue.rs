@@ -35,10 +35,12 @@ pub(super) struct ConsumeQueueInner {
 }
 
 impl ConsumeQueue {
+    /// Name of the topic or light queue that this queue belongs to.
     pub fn topic(&self) -> &str {
         &self.topic
     }
 
+    /// Index of the queue within its topic on one broker, from 0.
     pub fn queue_id(&self) -> i32 {
         self.queue_id
     }

@@ -8,7 +8,16 @@ use std::path::Path;
 /// cache. Everything else uses `std::fs`.
 pub trait Disk: Send + Sync + 'static {
     /// May write fewer bytes than given, like `pwritev`.
+    ///
+    /// # Errors
+    ///
+    /// If the write fails, for example on a full disk.
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
+    /// Makes the file's data durable, like `fdatasync`.
+    ///
+    /// # Errors
+    ///
+    /// If syncing fails; the data may then be lost.
     fn sync_data(&self, file: &File) -> io::Result<()>;
     /// Removes a part of a file from the page cache, except data that is not written to disk yet.
     fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
@@ -32,7 +41,9 @@ pub trait Disk: Send + Sync + 'static {
 /// counts as neither.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
+    /// Used plus available bytes.
     pub total: u64,
+    /// Bytes available to an unprivileged process.
     pub free: u64,
 }
 
@@ -47,6 +58,7 @@ impl DiskUsage {
     }
 }
 
+/// The [`Disk`] that passes every call to the operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 

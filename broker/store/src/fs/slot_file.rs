@@ -8,6 +8,10 @@ use std::path::{Path, PathBuf};
 /// Replaces a file, or creates it. After a crash, the file has either its old or its new content.
 /// The content is durable when the function returns. The new content is first written to a file
 /// with `.tmp` added to its name. The permissions of the file stay as they are.
+///
+/// # Errors
+///
+/// If writing, syncing or renaming fails.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".tmp");
@@ -101,6 +105,10 @@ impl SlotFile {
 
     /// Returns the content, or `None` if the file does not exist. The error kind is `InvalidData`
     /// if both slots are damaged.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read; `InvalidData` if no slot is intact.
     pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -139,6 +147,10 @@ impl SlotFile {
     /// only in the page cache, and then the slot to overwrite is the only one on disk. A new file
     /// is also created if the content does not fit into a slot. If the disk is full, the first save
     /// uses the existing file.
+    ///
+    /// # Errors
+    ///
+    /// If writing or syncing fails.
     pub fn save(&mut self, content: &[u8]) -> io::Result<()> {
         if self
             .open

@@ -14,12 +14,20 @@ impl MessageStore {
     /// [`MessageStore::drive`] afterwards.
     ///
     /// In a Raft log, all records together form one entry, and only the leader may append.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, PutError> {
         self.append_with(AppendPriority::Producer, messages)
     }
 
     /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
     /// records.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unwritable, busy or not the leader, or a message exceeds a limit.
     pub fn append_with(
         &self,
         priority: AppendPriority,
@@ -322,6 +330,10 @@ impl MessageStore {
     /// Appends raw bytes from a master's log. They can start and end anywhere, even inside a
     /// record. In an empty store, the first position may be the start of any segment. Returns the
     /// new end of the log. From now on, queues and index are filled by reading the log.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
         self.check_writable(AppendPriority::Essential, || bytes.len())?;
         let mut state = self.append.lock();

@@ -33,7 +33,9 @@ type KeyHash = [u64; 2];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewestRecord {
     key: KeyHash,
+    /// Byte position of the record in the commit log.
     pub phy_offset: u64,
+    /// Length of the whole record in bytes.
     pub size: u32,
 }
 
@@ -118,6 +120,10 @@ impl MessageStore {
     /// on. If there are too many keys, the list covers only a part ([`CompactionScan::next_part`]).
     /// Only one list can exist at a time. Reads the log, and returns an error if `stopped` is set
     /// meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// If the scan of the queue and its records cannot be completed.
     pub fn newest_records<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
@@ -243,6 +249,10 @@ impl MessageStore {
     /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are also
     /// accepted if the disk is fuller than `diskSpaceWarningLevelRatio`, because they make space:
     /// without them, the log's oldest file has to stay.
+    ///
+    /// # Errors
+    ///
+    /// As [`MessageStore::append`]; also [`PutError::Busy`] if a copy is outdated.
     pub fn append_copies(
         &self,
         copies: &[(NewestRecord, PutMessage<'_>)],
@@ -292,6 +302,10 @@ impl CompactionScan<'_> {
 
     /// Reads the records that are visible now, and removes the keys that they replace. Returns how
     /// many are left.
+    ///
+    /// # Errors
+    ///
+    /// If the scan of the queue and its records cannot be completed.
     pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
         let mut replaced = Vec::with_capacity(UNITS);
         let mut left = self.change(|newest| newest.places.len());

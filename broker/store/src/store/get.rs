@@ -16,59 +16,87 @@ use crate::store::{MessageStore, cold_read};
 /// Results of upstream's `GetMessageStatus`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GetMessageStatus {
+    /// At least one message is returned.
     Found,
+    /// The filter rejected all messages that were examined.
     NoMatchedMessage,
+    /// The records have been deleted from the log.
     MessageWasRemoving,
+    /// The queue has no readable unit at the offset.
     OffsetFoundNull,
+    /// The offset is beyond the queue's maximum offset.
     OffsetOverflowBadly,
+    /// The offset equals the maximum offset: the consumer has caught up.
     OffsetOverflowOne,
+    /// The offset is below the queue's minimum offset.
     OffsetTooSmall,
+    /// The queue was not found.
     NoMatchedLogicQueue,
+    /// The queue's maximum offset is 0.
     NoMessageInQueue,
+    /// The store cannot serve the read at the moment.
     ServiceNotAvailable,
 }
 
 /// Decides by the properties of a message, as they are stored.
 pub trait PropertyFilter: Sync {
+    /// Whether the message with these encoded properties is to be returned.
     fn matches(&self, properties: &[u8]) -> bool;
 }
 
+/// Selects the messages that a read returns.
 #[derive(Clone, Copy)]
 pub enum MessageFilter<'a> {
+    /// No filtering.
     All,
     /// Hashes of the wanted tags, sign-extended to 64 bits.
     Tags(&'a [i64]),
     /// The same, and the records that have one of the hashes must pass the filter.
     ExactTags(&'a [i64], &'a dyn PropertyFilter),
+    /// A predicate, such as an SQL92 expression, for which each record must be read.
     Properties(&'a dyn PropertyFilter),
 }
 
+/// A read from one queue; the arguments of upstream's `getMessage`.
 #[derive(Clone, Copy)]
 pub struct GetMessageRequest<'a> {
+    /// Full topic name, including any namespace or retry prefix.
     pub topic: &'a str,
+    /// Index of the queue within its topic on one broker, from 0.
     pub queue_id: i32,
+    /// Queue offset of the first message to read.
     pub offset: i64,
+    /// Upper limit for the number of messages returned.
     pub max_count: u32,
     /// Additional limit besides the store's own limits; `usize::MAX` for none.
     pub max_bytes: usize,
+    /// Selects the messages that a read returns.
     pub filter: MessageFilter<'a>,
 }
 
+/// Summary of a read. The records themselves go to the caller's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GetMessageResult {
+    /// Whether messages were found, and if not, why.
     pub status: GetMessageStatus,
+    /// Queue offset at which the next read should start.
     pub next_begin_offset: i64,
+    /// Offset of the oldest message that the queue still has.
     pub min_offset: i64,
+    /// Offset after the newest message of the queue.
     pub max_offset: i64,
     /// Number of records that were appended to the output, and their bytes.
     pub count: u32,
+    /// Total length of the returned records.
     pub bytes: usize,
     /// The consumer is so far behind that a slave should serve it.
     pub suggest_pulling_from_slave: bool,
 }
 
+/// The result of a read that must not block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GetMessageOutcome {
+    /// The read is complete, with or without messages.
     Done(GetMessageResult),
     /// The first record is not in memory, or a filter by properties has many messages to look at.
     /// Call `get_message_cold` from a thread that may block.

@@ -290,6 +290,7 @@ impl MessageStore {
             .map_or(0, |queue| queue.max_offset())
     }
 
+    /// Offset of the oldest message that a queue still has; 0 for an unknown queue.
     pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
         self.find_queue(topic, queue_id)
             .map_or(0, |queue| queue.min_offset())

@@ -43,21 +43,37 @@ impl MessageStore {
     }
 
     /// Returns the frame of an entry, or `None` if the entry is not in the log.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or a frame header cannot be read.
     pub fn frame(&self, index: u64) -> Result<Option<RaftFrame>, StoreError> {
         self.table()?.frame(index, |at| self.header_at(at))
     }
 
     /// Term of an entry in the log, or of the one before the first.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_term(&self, index: u64) -> Result<Option<u64>, StoreError> {
         self.table()?.term(index, |at| self.header_at(at))
     }
 
     /// Index of the last entry that ends at or below `position`.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_below(&self, position: u64) -> Result<u64, StoreError> {
         self.table()?.index_below(position, |at| self.header_at(at))
     }
 
     /// End position of an entry. For the entry before the first one, it is the start of the log.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_end(&self, index: u64) -> Result<Option<u64>, StoreError> {
         let (before, start) = self.log_start();
         if index == before.index {
@@ -67,6 +83,10 @@ impl MessageStore {
     }
 
     /// Appends header and body of a frame to `out`.
+    ///
+    /// # Errors
+    ///
+    /// If the frame is outside the log, unreadable or damaged.
     pub fn read_frame(&self, frame: &RaftFrame, out: &mut Vec<u8>) -> Result<(), StoreError> {
         if frame.end() > self.appended() {
             return Err(StoreError::Invalid(format!(
@@ -88,6 +108,10 @@ impl MessageStore {
 
     /// Opens the gate: `append` creates entries of this term from now on. All existing entries must
     /// be committed and in their queues, because the next queue offsets follow them.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unwritable or has no Raft log, `term` is stale, or entries are pending.
     pub fn open_gate(&self, term: u64) -> Result<(), PutError> {
         self.check_writable(AppendPriority::Essential, || 0)?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -134,6 +158,10 @@ impl MessageStore {
     /// Changes to reading messages back from the log, also those that this store appended itself.
     /// The gate must be closed. Positions and queue offsets of uncommitted entries can be assigned
     /// again.
+    ///
+    /// # Errors
+    ///
+    /// If the gate is open.
     pub fn follow_log(&self) -> Result<(), StoreError> {
         self.drive();
         let mut writer = self.writer.lock();
@@ -219,6 +247,10 @@ impl MessageStore {
 
     /// Appends an entry of the Raft group itself, without messages. This works whether the gate is
     /// open or not. Call [`MessageStore::drive`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// If the store has failed, is busy or has no Raft log, or the entry is too large.
     pub fn append_entry(&self, term: u64, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -234,6 +266,10 @@ impl MessageStore {
     /// Allows retention to delete the segments before the end of this entry. The caller guarantees
     /// that the entry is final, that is, it can no longer be removed and replaced. Without this
     /// call no segment is deleted.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or a frame header cannot be read.
     pub fn allow_deletion_before(&self, index: u64) -> Result<(), StoreError> {
         if let Some(end) = self.entry_end(index)? {
             self.deletable.fetch_max(end, Ordering::AcqRel);
@@ -253,6 +289,10 @@ impl MessageStore {
 
     /// Appends an entry without messages on behalf of the leader's broker. Like entries of
     /// `append`, it needs an open gate and is stamped. Call [`MessageStore::drive`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// If the gate is closed, the store is unwritable or busy, or the entry is rejected.
     pub fn append_counted(&self, kind: u32, body: &[u8]) -> Result<RaftFrame, PutError> {
         self.check_writable(AppendPriority::Essential, || body.len())?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -269,6 +309,10 @@ impl MessageStore {
 
     /// Appends a frame that was received from the leader, at the same position as in the leader's
     /// log. Call [`MessageStore::drive`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// As [`MessageStore::append_entry`], or if the frame does not continue the log.
     pub fn append_received(&self, frame: &RaftFrame, bytes: &[u8]) -> Result<(), PutError> {
         self.check_not_poisoned()?;
         let table = self.table().map_err(|_| PutError::NotLeader)?;
@@ -322,6 +366,10 @@ impl MessageStore {
 
     /// Removes this entry and all later ones, which must not be committed. The gate must be closed.
     /// The change is durable when the function returns.
+    ///
+    /// # Errors
+    ///
+    /// If the entry is committed or already deleted, the gate is open, or on an I/O error.
     pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
         let Some(frame) = self.frame(index)? else {
             return if index > self.last_entry().index {
@@ -400,6 +448,10 @@ impl MessageStore {
     /// Replaces the whole log, because the leader no longer has its next entries. The new log
     /// continues after `entry`, at `position`, which must be the start of a segment. Queues and
     /// index are emptied.
+    ///
+    /// # Errors
+    ///
+    /// If the store has no Raft log or its files cannot be reset.
     pub fn start_after(&self, entry: EntryId, position: u64) -> Result<(), StoreError> {
         let table = self.table()?;
         self.close_gate();

@@ -10,6 +10,10 @@ const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 impl MessageStore {
     /// Cuts the log at `position`, which must be the border of a record. Queues and index are cut
     /// too.
+    ///
+    /// # Errors
+    ///
+    /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // The remaining bytes must be in the files, because the ring will be emptied.
         let until = Instant::now() + TRUNCATION_TIMEOUT;
@@ -103,6 +107,10 @@ impl MessageStore {
 
     /// Makes the log of an empty store start at `position`, which must be the start of a segment.
     /// Used by a slave whose master no longer has the beginning of its log.
+    ///
+    /// # Errors
+    ///
+    /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _writer = self.writer.lock();
         let mut state = self.append.lock();
@@ -148,6 +156,10 @@ impl MessageStore {
 
     /// Reads raw bytes from `position` up to `written`, but not beyond the end of the segment.
     /// Padding is read as zeros. Returns how many bytes were appended to `out`.
+    ///
+    /// # Errors
+    ///
+    /// If `position` is outside the written log, or reading fails.
     pub fn read_range(
         &self,
         position: u64,
@@ -235,6 +247,10 @@ impl MessageStore {
     /// Returns start and end of each record in `from..to`. A record must start at `from`. A blank
     /// record counts with its first eight bytes, and the next record then starts in the next
     /// segment. Reads from disk, so it may block.
+    ///
+    /// # Errors
+    ///
+    /// If the log cannot be read.
     pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
         let to = to.min(self.written());

@@ -38,6 +38,10 @@ impl MessageStore {
 
     /// Like [`MessageStore::writable`], for an append that may use the disk's reserve. `bytes` is
     /// called only while the disk is full.
+    ///
+    /// # Errors
+    ///
+    /// As [`MessageStore::writable`], except for a full disk whose reserve has room.
     #[inline]
     pub fn check_writable(
         &self,

@@ -34,6 +34,7 @@ impl TimerProgress {
         bytes
     }
 
+    /// Reads the stored form; `None` if it is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             read_time_ms: i64_at(bytes, 0)?,
@@ -70,6 +71,10 @@ pub struct TimerProgressFiles {
 impl TimerProgressFiles {
     /// Opens the files. Returns the stored progress, unless Apache's broker has used the store
     /// since then.
+    ///
+    /// # Errors
+    ///
+    /// If the files cannot be created or read.
     pub fn open(
         dir: &Path,
         power_lost: bool,
@@ -116,18 +121,30 @@ impl TimerProgressFiles {
     }
 
     /// Stores the progress for the case that the process is killed.
+    ///
+    /// # Errors
+    ///
+    /// If the write fails, for example on a full disk.
     pub fn save(&self, progress: &TimerProgress) -> io::Result<()> {
         self.newest.write_all_at(&self.content(progress), 0)
     }
 
     /// Stores the progress for the case of a power cut. The index and the delivered messages must
     /// already be on disk.
+    ///
+    /// # Errors
+    ///
+    /// If writing or syncing fails.
     pub fn sync(&mut self, progress: &TimerProgress) -> io::Result<()> {
         let content = self.content(progress);
         self.synced.save(&content)
     }
 
     /// Must be called after `config/timercheck` was written.
+    ///
+    /// # Errors
+    ///
+    /// If writing or syncing fails.
     pub fn written_for_upstream(
         &mut self,
         checkpoint: &TimerCheckpoint,

@@ -47,14 +47,19 @@ pub struct TimerCheckpoint {
     pub queue_offset: i64,
     /// On a slave: the same offset of its master.
     pub master_queue_offset: i64,
+    /// `stateVersion` of the checkpoint's `DataVersion`.
     pub state_version: i64,
+    /// Time of the checkpoint's `DataVersion`, in milliseconds since the epoch.
     pub timestamp: i64,
+    /// Change counter of the checkpoint's `DataVersion`.
     pub counter: i64,
 }
 
 impl TimerCheckpoint {
+    /// Encoded length in bytes: seven 64-bit fields.
     pub const LEN: usize = 56;
 
+    /// The fields in upstream's order, big-endian.
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         let fields = [
@@ -90,6 +95,7 @@ impl TimerCheckpoint {
 /// What is needed to write the files, in addition to the index.
 #[derive(Clone, Copy, Debug)]
 pub struct TimerExportParams {
+    /// The current time in milliseconds since the epoch.
     pub now_ms: i64,
     /// `timerPrecisionMs`.
     pub precision_ms: i64,
@@ -112,6 +118,7 @@ pub struct UpstreamTimerFiles {
 }
 
 impl UpstreamTimerFiles {
+    /// Refers to the files below a store's root directory, without opening them.
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -130,6 +137,11 @@ impl UpstreamTimerFiles {
         self.root.join("config/timercheck")
     }
 
+    /// Reads `config/timercheck`; `None` if it is missing or cannot be decoded.
+    ///
+    /// # Errors
+    ///
+    /// If the file exists but cannot be read.
     pub fn checkpoint(&self) -> io::Result<Option<TimerCheckpoint>> {
         match fs::read(self.check()) {
             Ok(bytes) => Ok(TimerCheckpoint::decode(&bytes)),
@@ -139,7 +151,11 @@ impl UpstreamTimerFiles {
     }
 
     /// Returns the messages that Apache's broker has not delivered, and the time before which all
-    /// are delivered. `from_record` reads a record of the timer topic.
+    /// are delivered. `of_record` reads a record of the timer topic.
+    ///
+    /// # Errors
+    ///
+    /// If the timer wheel or the timer log cannot be read.
     pub fn read(
         &self,
         read_time_ms: i64,
@@ -253,6 +269,10 @@ impl UpstreamTimerFiles {
 
     /// Replaces the files with new ones for the waiting messages of the index. Returns the new
     /// checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, written or deleted.
     pub fn write(
         &self,
         index: &TimerIndex,

@@ -276,7 +276,7 @@ fn a_wake_up_before_the_sleep_counts() {
 }
 
 /// Each response waits for the end position of its message. The writer raises the watermark and
-/// then releases the answers.
+/// then releases the responses.
 #[test]
 fn every_answer_is_given_once() {
     every_order(|| {

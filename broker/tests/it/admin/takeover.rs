@@ -1,5 +1,5 @@
 //! Our broker starts on stores of a Java broker (4.9.7 and 5.3.3, stopped or killed; fixtures of
-//! the crate `store`). It must use their tables unchanged, and deliver delayed messages that are
+//! the crate `store`). It must use their metadata unchanged, and deliver delayed messages that are
 //! overdue.
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Slaves beside the log: the tables that they copy, which requests they serve, and how they find
+//! Slaves beside the log: the metadata that they copy, which requests they serve, and how they find
 //! their master.
 
 use std::path::Path;

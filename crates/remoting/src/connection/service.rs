@@ -53,6 +53,7 @@ pub trait RemotingService: Send + Sync + 'static {
     /// State of a connection, owned by its task.
     type ConnectionState: Default + Send;
 
+    /// Called once for each connection, before its first request.
     fn opened(&self, _connection: &Arc<Connection>) {}
 
     /// Handles one request. (Responses complete [`Connection::invoke`] instead.) The encoded
@@ -75,5 +76,6 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
+    /// Called once when a connection has ended, to release what belongs to it.
     fn closed(&self, _connection: &Arc<Connection>, _local: &mut Self::ConnectionState) {}
 }

@@ -174,6 +174,10 @@ pub(super) fn client_from_pem(
 
 /// Checks that servers which share this certificate, key and authority accept each other at `now`
 /// (seconds since 1970). Each of them is both a server and a client.
+///
+/// # Errors
+///
+/// If the bundle is unusable, or the certificate is not valid for both roles at `now`.
 pub fn verify_mutual(texts: &PemBundle, now: i64) -> Result<(), TlsSetupError> {
     client_from_pem(texts)?;
     let (path, ca_path) = (Path::new("tls.crt"), Path::new("ca.crt"));

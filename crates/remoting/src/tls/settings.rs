@@ -55,17 +55,21 @@ pub enum TlsMode {
 /// Whether a server asks clients for a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientAuth {
+    /// No certificate is requested.
     #[default]
     None,
     /// A client without a certificate may connect.
     Optional,
+    /// The handshake fails without a trusted certificate.
     Require,
 }
 
 /// The files of one side.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateFiles {
+    /// The certificate's private key in PEM format.
     pub key: Option<PathBuf>,
+    /// The certificate chain in PEM format, leaf first.
     pub certificate: Option<PathBuf>,
     /// Certificates of the authorities that sign certificates of the other side.
     pub trust: Option<PathBuf>,
@@ -87,11 +91,13 @@ impl CertificateFiles {
 /// The settings of TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
+    /// Whether the server accepts plain text, TLS or both (`tls.server.mode`).
     pub mode: TlsMode,
     /// Connections to other servers use TLS.
     pub connect: bool,
     /// A server makes a certificate of its own, which no client can check.
     pub test_mode: bool,
+    /// Whether clients need a certificate (`tls.server.need.client.auth`).
     pub client_auth: ClientAuth,
     /// Whether other servers need a certificate, even if clients need none: slaves, members of a
     /// group, and brokers that register with a name server (RocketCluster's own key).
@@ -100,34 +106,49 @@ pub struct TlsSettings {
     pub protocols: Vec<String>,
     /// The permitted cipher suites by their IANA names. Empty for all that rustls has.
     pub ciphers: Vec<String>,
+    /// Files for accepted connections (`tls.server.*`).
     pub server: CertificateFiles,
+    /// Files for outgoing connections (`tls.client.*`).
     pub client: CertificateFiles,
 }
 
 /// Why TLS cannot be set up, as a sentence for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsSetupError {
+    /// A file could not be opened or read.
     #[error("cannot read {path}: {source}")]
     Read {
+        /// The file at fault.
         path: PathBuf,
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
+    /// The file is not in Java's properties format.
     #[error("{path}: {source}")]
     Syntax {
+        /// The configuration file.
         path: PathBuf,
+        /// The line and the kind of the syntax error.
         #[source]
         source: PropertiesParseError,
     },
+    /// A key does not accept its value.
     #[error("{from}: {key}={value}: expected {expected}")]
     Value {
+        /// Where the setting came from.
         from: String,
+        /// The key's name as it is written in a file.
         key: String,
+        /// The rejected text.
         value: String,
+        /// Description of what would have been accepted.
         expected: &'static str,
     },
+    /// A key that is not set, and the setting that requires it.
     #[error("{0} is not set, but {1} needs it")]
     Missing(&'static str, &'static str),
+    /// None of the configured cipher suites is usable; the text lists the supported ones.
     #[error(
         "tls.protocols and tls.ciphers leave no cipher suite: TLSv1.2 and TLSv1.3 are supported, with {0}"
     )]
@@ -136,9 +157,21 @@ pub enum TlsSetupError {
     #[error(
         "{path} is encrypted, and the server reads only plain keys. This command decrypts it: openssl pkcs8 -provider legacy -provider default -in {path} -out plain.key (OpenSSL 1.1: without the two -provider options). Then set {key}=plain.key, and let only the server's user read that file"
     )]
-    Encrypted { path: PathBuf, key: &'static str },
+    Encrypted {
+        /// The file with the encrypted private key.
+        path: PathBuf,
+        /// The setting that names the file.
+        key: &'static str,
+    },
+    /// A file was read, but its content cannot be used.
     #[error("{path}: {reason}")]
-    Unusable { path: PathBuf, reason: String },
+    Unusable {
+        /// The file at fault.
+        path: PathBuf,
+        /// What is wrong with the content.
+        reason: String,
+    },
+    /// The TLS library rejected the configuration.
     #[error("TLS cannot be set up: {0}")]
     Setup(#[from] tokio_rustls::rustls::Error),
 }
@@ -187,6 +220,10 @@ impl TlsSettings {
     /// Reads the file, then `options` (system properties). They win, but turn off no check of the
     /// file. Without a file, upstream's default file is read if it exists.
     /// Also returns warnings for the user.
+    ///
+    /// # Errors
+    ///
+    /// If the file is unreadable or malformed, or a setting is invalid.
     pub fn read(
         file: Option<&Path>,
         options: &[(String, String)],

@@ -116,7 +116,9 @@ impl AsyncWrite for AutoFlushTlsStream {
 
 /// A TCP connection with or without TLS.
 pub enum MaybeTlsStream {
+    /// Unencrypted.
     Plain(TcpStream),
+    /// Encrypted, with the handshake completed.
     Tls(Box<AutoFlushTlsStream>),
 }
 

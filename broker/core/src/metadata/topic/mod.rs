@@ -112,8 +112,8 @@ pub struct Topic {
     pub may_be_sent_to: bool,
     /// Whether the newest message of each key stays (`cleanup.policy=COMPACTION`).
     pub is_compacted: bool,
-    /// Whether the name servers know the topic. Until then, answers to its sends are delayed for a
-    /// moment, so that a client that then asks for the route finds it.
+    /// Whether the name servers know the topic. Until then, responses to its sends are delayed for
+    /// a moment, so that a client that then asks for the route finds it.
     announced: AtomicBool,
     /// Created when it is needed, because most of 100,000 topics may never be used.
     touched: OnceLock<Box<TopicRuntimeState>>,
