@@ -2,7 +2,7 @@
 # Runs the project's tests, in two tiers.
 #
 #   ./test.sh           unit, integration and simulation tests: only Rust, no root, installs nothing
-#   ./test.sh system    lints, a full disk, stock clients, a browser, Kubernetes, instruction counts
+#   ./test.sh system    lints, a full disk, stock clients, Kubernetes, instruction counts
 #   ./test.sh STAGE...  only these: unit, lint, disk, clients, e2e, cost
 #
 # The system tier installs what it needs, and lists what this machine could not run; with CI=true
@@ -84,10 +84,10 @@ result() { # result NAME: prints the output of a background job until it ends, a
 }
 
 triple=$(uname -m)-unknown-linux-gnu
-programs() { # static binaries, which run in an empty image
-  RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" --profile system \
-    -p rocketctl -p broker -p namesrv -p operator -p bench
+static() { # static binaries, which run in an empty image
+  RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
 }
+programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator -p bench; }
 fetched() { # fetches what the clients and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/run.sh prepare || return; fi
   if runs e2e; then tests/e2e/run.sh prepare; fi
@@ -96,7 +96,11 @@ cost() { # checks counts instead of times, because counts are the same on a busy
   if missing valgrind strace >/dev/null; then
     apt-get install -y -q valgrind strace >/dev/null || { apt-get update -q >/dev/null && apt-get install -y -q valgrind strace >/dev/null; } || return
   fi
-  "$ROCKETCLUSTER_BIN/bench" check
+  # Only the broker is counted, so only it needs the slow build.
+  local bench=$ROCKETCLUSTER_BIN/bench
+  static --release -p broker &&
+    cp "$CARGO_TARGET_DIR/$triple/release/mqbroker" "$ROCKETCLUSTER_BIN/mqnamesrv" "$beside" &&
+    ROCKETCLUSTER_BIN=$beside "$bench" check
 }
 ready= # whether the clients, e2e and cost stages have what they need; checked once
 with_programs() {
