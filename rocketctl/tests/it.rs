@@ -11,12 +11,10 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
+use harness::{TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
@@ -170,13 +168,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what} did not happen");
-    }
-}
-
 fn pid(value: &Value) -> Pid {
     Pid::from_raw(i32::try_from(value["pid"].as_i64().unwrap()).unwrap()).unwrap()
 }
@@ -238,7 +229,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     // A pod that crashes is restarted with all its data.
     let before = f.pod("demo-broker-0-0");
     kill_process(pid(&before), Signal::KILL).unwrap();
-    wait_until("the restart", || {
+    eventually_blocking("the restart", || {
         let pod = f.pod("demo-broker-0-0");
         pod["restarts"] == 1 && pod["phase"] == "Ready"
     });
@@ -637,7 +628,7 @@ fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
             .unwrap();
     let pods: Vec<Pid> = f.pods().iter().map(pid).collect();
     kill_process(supervisor, Signal::KILL).unwrap();
-    wait_until("the end of the pods", || {
+    eventually_blocking("the end of the pods", || {
         pods.iter().all(|p| test_kill_process(*p).is_err())
     });
     assert!(f.ok(&["status"]).contains("demo: stopped"));
@@ -663,7 +654,7 @@ fn one_loopback_address_is_enough() {
 
 /// The master's address and the lag of each slave, when the slaves have all messages.
 fn slaves_caught_up(f: &LocalClusterFixture) {
-    wait_until("the slaves to have everything", || {
+    eventually_blocking("the slaves to have everything", || {
         let pods = f.pods();
         let mut slaves = pods.iter().filter(|p| p["role"] == "slave").peekable();
         slaves.peek().is_some() && slaves.all(|p| p["lagBytes"] == 0)
@@ -758,7 +749,7 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     assert_eq!(followers().count(), 2);
     let term = f.pod(&first)["term"].as_i64().unwrap();
     assert!(f.ok(&["status"]).contains(&format!("leader (term {term})")));
-    wait_until("the followers to have everything", || {
+    eventually_blocking("the followers to have everything", || {
         followers().count() == 2 && followers().all(|p| p["lagBytes"] == 0)
     });
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "20", "-q"]);
@@ -776,19 +767,19 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     // The leader is killed. Another member with all messages is elected, before or after the killed
     // one is back.
     let mut led = None;
-    wait_until("a leader", || {
+    eventually_blocking("a leader", || {
         led = leader(&f);
         led.is_some()
     });
     let led = led.unwrap();
     kill_process(pid(&f.pod(&led)), Signal::KILL).unwrap();
-    wait_until("the death to be seen", || f.pod(&led)["restarts"] == 1);
-    wait_until("a send to be taken", || {
+    eventually_blocking("the death to be seen", || f.pod(&led)["restarts"] == 1);
+    eventually_blocking("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    wait_until("every member", || {
+    eventually_blocking("every member", || {
         f.pods().iter().all(|p| p["phase"] == "Ready") && leader(&f).is_some()
     });
     assert!(f.bodies("orders").len() >= 21);
@@ -825,12 +816,12 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         let pid = i32::try_from(pid.as_i64().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     }
-    wait_until("a send to be taken", || {
+    eventually_blocking("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    wait_until("all to be back", || {
+    eventually_blocking("all to be back", || {
         f.pods().iter().all(|p| p["phase"] == "Ready")
     });
     assert!(f.bodies("orders").len() >= 21);

@@ -139,12 +139,12 @@ if [ -z "$bin" ] && [ "$servers${NAMESRV:-}" != java ]; then
   bin=$(cd ../.. && cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/quick
 fi
 # Our broker and upstream in one group, each as master and as slave, and the migration of a running cluster.
-original() { ORIGINAL_SERVERS=$out ROCKETCLUSTER_BIN=$bin "$suite"; }
+with_upstream() { UPSTREAM_SERVERS=$out ROCKETCLUSTER_BIN=$bin "$suite"; }
 if has replication; then
   now "the scenarios of ours and upstream in one group, and with users"
   suite=$(../suite.sh upstream) || exit 1
 fi
-jvm() { # jvm VERSION CLASS OPTIONS...: starts an original server
+jvm() { # jvm VERSION CLASS OPTIONS...: starts an upstream server
   local version=$1; shift
   exec java "${open[@]}" --add-exports=java.base/jdk.internal.ref=ALL-UNNAMED -Xms256m -Xmx512m -XX:MaxDirectMemorySize=1g -Duser.home="$work" -Drocketmq.home.dir="$work" \
     -cp "$out/servers-$version/lib/*" "$@"
@@ -287,7 +287,7 @@ begin() { # starts these parts if they are selected
       mqadmin-*) part "$name" commands "$name" ;;
       benchmark-*) part "$name" benchmark "${name#*-}" ;;
       store-*) part "$name" exchange "${name#*-}" ;;
-      replication) part "$name" original ;;
+      replication) part "$name" with_upstream ;;
       dledger) part "$name" elected ;;
       secured-*) part "$name" secured "${name#*-}" ;;
       users-*) part "$name" users "${name#*-}" ;;
@@ -547,7 +547,8 @@ if has grpc-restart || has grpc-dledger; then start_namesrv $net.5 namesrv-k; fi
 if has grpc-restart; then start_restarted; fi
 if has grpc-dledger; then start_members broker-e $net.5:$namesrv_port 41; fi
 if has dledger; then start_namesrv $net.3 namesrv-d; start_members broker-d $net.3:$namesrv_port 21; start_old_group; wait_for "the old group's registration" old_one; fi
-begin java-4.9.8 java-5.3.3 store-4.9.7 store-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours dledger replication secured-4.9.8 secured-5.3.3 secured-go users-5.3.3
+# The long parts begin early, so that none of them runs alone at the end.
+begin java-4.9.8 java-5.3.3 store-5.3.3 go replication store-4.9.7 dledger mqadmin-5.3.3 python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-ours users-5.3.3 secured-4.9.8 secured-5.3.3 secured-go
 end java-4.9.8 java-5.3.3 go python node grpc-java grpc-go grpc-python grpc-node grpc-rust grpc-restart grpc-dledger binary-4.9.8 binary-5.3.3 mqadmin-4.9.8 mqadmin-5.3.3 mqadmin-ours
 begin benchmark-4.9.8 benchmark-5.3.3
 end benchmark-4.9.8 benchmark-5.3.3 store-4.9.7 store-5.3.3 replication dledger secured-4.9.8 secured-5.3.3 secured-go users-5.3.3

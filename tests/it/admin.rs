@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use harness::{TestCluster, eventually, send_request};
 use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
-use protocol::header::{SendMessageRequestHeaderV2, SendMessageResponseHeader};
+use protocol::header::SendMessageResponseHeader;
 use protocol::message::{MessageId, property, push_property};
-use protocol::{RemotingCommand, request_code, response_code};
-
-use crate::test_cluster::{TIMEOUT, TestCluster};
+use protocol::response_code;
 
 async fn send(
     rig: &TestCluster,
@@ -23,19 +22,8 @@ async fn send(
         property::UNIQ_KEY,
         format!("U{key}").as_bytes(),
     );
-    let header = SendMessageRequestHeaderV2 {
-        producer_group: "PG".to_owned(),
-        topic: topic.to_owned(),
-        default_topic: "TBW102".to_owned(),
-        default_topic_queue_nums: 4,
-        queue_id,
-        born_timestamp: 1,
-        properties: Some(String::from_utf8(properties).unwrap()),
-        ..SendMessageRequestHeaderV2::default()
-    };
-    let request = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
-        .with_header(&header)
-        .with_body(body.to_owned());
+    let properties = String::from_utf8(properties).unwrap();
+    let request = send_request(topic, queue_id, 4, &properties, body.as_bytes());
     let response = rig.invoke_broker(request).await;
     assert_eq!(
         response.code,
@@ -55,14 +43,10 @@ async fn topics_groups_and_messages_are_administered() {
         .create_topic(broker, &TopicConfig::new("Orders", 2, 6))
         .await
         .unwrap();
-    let route = async {
-        loop {
-            if let Some(route) = admin.topic_route("Orders").await.unwrap() {
-                return route;
-            }
-        }
-    };
-    let route = tokio::time::timeout(TIMEOUT, route).await.unwrap();
+    let route = eventually("a route", async || {
+        admin.topic_route("Orders").await.unwrap()
+    })
+    .await;
     assert_eq!(route.queue_datas[0].write_queue_nums, 2);
     assert_eq!(&route.broker_datas[0].broker_addrs[&0], broker);
     assert!(
@@ -121,19 +105,14 @@ async fn topics_groups_and_messages_are_administered() {
         .unwrap()
         .unwrap();
     assert_eq!(viewed, messages[1]);
-    let found = async {
-        loop {
-            // The index is updated shortly after the log.
-            let found = admin
-                .query_message(broker, "Orders", "k1", 32, (0, i64::MAX), false)
-                .await
-                .unwrap();
-            if !found.is_empty() {
-                return found;
-            }
-        }
-    };
-    let found = tokio::time::timeout(TIMEOUT, found).await.unwrap();
+    let found = eventually("the index has the key", async || {
+        let found = admin
+            .query_message(broker, "Orders", "k1", 32, (0, i64::MAX), false)
+            .await
+            .unwrap();
+        (!found.is_empty()).then_some(found)
+    })
+    .await;
     assert_eq!(found, messages[..1]);
     let by_unique_key = admin
         .query_message(broker, "Orders", "Uk2", 32, (0, i64::MAX), true)

@@ -4,11 +4,9 @@ use std::time::SystemTime;
 
 use admin::{publish_queues, send_to};
 use backup::{BackupRepository, BackupSource, restore};
-use broker::{Broker, BrokerSettings};
 use config::broker::FlushDiskType;
+use harness::{TestCluster, broker_config, eventually, start_broker};
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
-
-use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
 
 const TOPIC: &str = "Orders";
 const GROUP: &str = "G";
@@ -18,34 +16,20 @@ fn now_ms() -> i64 {
     i64::try_from(now.unwrap().as_millis()).unwrap()
 }
 
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let done = async {
-        while !condition() {
-            tokio::task::yield_now().await;
-        }
-    };
-    let done = tokio::time::timeout(TIMEOUT, done).await;
-    done.unwrap_or_else(|_| panic!("never: {what}"));
-}
-
 /// Sends a message to the broker of this name.
 async fn send(rig: &TestCluster, broker: &str, body: &str) -> i64 {
-    let sent = async {
-        loop {
-            let route = rig
-                .admin
-                .topic_route(TOPIC)
-                .await
-                .unwrap()
-                .unwrap_or_default();
-            let queues = publish_queues(&route, TOPIC);
-            if let Some((queue, address)) = queues.iter().find(|(q, _)| q.broker_name == broker) {
-                let sent = send_to(&rig.admin, "PG", queue, address, b"", body.as_bytes());
-                return sent.await.unwrap().stored.queue_offset;
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, sent).await.unwrap()
+    let (queue, address) = eventually("a route to the broker", async || {
+        let route = rig.admin.topic_route(TOPIC).await.unwrap()?;
+        publish_queues(&route, TOPIC)
+            .into_iter()
+            .find(|(queue, _)| queue.broker_name == broker)
+    })
+    .await;
+    send_to(&rig.admin, "PG", &queue, &address, b"", body.as_bytes())
+        .await
+        .unwrap()
+        .stored
+        .queue_offset
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,12 +52,12 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
         let update = admin.update_consumer_offset(&address, GROUP, TOPIC, 0, offset);
         update.await.unwrap();
         let file = root.join("config/consumerOffset.json");
-        let saved = || {
+        let saved = async || {
             let text = std::fs::read_to_string(&file).unwrap_or_default();
             let text: String = text.split_whitespace().collect();
             text.contains(&format!("0:{offset}")) || text.contains(&format!("\"0\":{offset}"))
         };
-        wait_until("the offset is saved", saved).await;
+        eventually("the offset is saved", saved).await;
     };
     for body in ["a", "b", "c"] {
         send(&rig, "broker-a", body).await;
@@ -86,7 +70,7 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
     source.back_up(&to, now_ms()).await.unwrap();
     send(&rig, "broker-a", "d").await;
     let at = now_ms();
-    wait_until("a later message has a later time", || now_ms() > at).await;
+    eventually("a later message has a later time", async || now_ms() > at).await;
     send(&rig, "broker-a", "a mistake").await;
     read_up_to(5).await;
     source.back_up(&to, now_ms()).await.unwrap();
@@ -96,9 +80,7 @@ async fn consumers_of_a_restored_broker_continue_where_they_were_at_that_time() 
         .unwrap();
     let mut config = broker_config(&rig.name_server, directory.path());
     config.broker_name = "broker-b".to_owned();
-    let restored = Broker::start(BrokerSettings::new(config).unwrap())
-        .await
-        .unwrap();
+    let restored = start_broker(config).await;
     let address = restored.state.node.listen_address().to_string();
     // The route has the broker when it has become a master.
     assert_eq!(send(&rig, "broker-b", "e").await, 4);

@@ -3,11 +3,10 @@
 
 use std::net::SocketAddr;
 
+use harness::{TIMEOUT, TestCluster};
 use protocol::{RemotingCommand, SerializeType, request_code, response_code};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::test_cluster::{TIMEOUT, TestCluster};
 
 async fn connect(address: SocketAddr) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
@@ -186,10 +185,16 @@ async fn requests_without_sense_are_refused_with_a_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn frames_that_never_end_cost_what_they_sent() {
+    let name = "bad_input::frames_that_never_end_cost_what_they_sent";
+    harness::run_in_child_process(name, hold_incomplete_frames()).await;
+}
+
+async fn hold_incomplete_frames() {
     let rig = TestCluster::start().await;
     let mut held = Vec::new();
-    let before = resident_bytes();
+    let before = allocated_bytes();
     // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced
     // memory would need 3 GiB.
     for _ in 0..100 {
@@ -207,12 +212,19 @@ async fn frames_that_never_end_cost_what_they_sent() {
         }
     }
     assert_serving(&rig).await;
-    let grown = resident_bytes().saturating_sub(before);
+    let grown = allocated_bytes().saturating_sub(before);
     assert!(
         grown < 256 * 1024 * 1024,
         "{grown} bytes for frames that hardly began"
     );
-    // A batch with an incomplete last message is refused completely.
+    drop(held);
+    assert_serving(&rig).await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_with_an_incomplete_last_message_is_refused() {
+    let rig = TestCluster::start().await;
     let request = RemotingCommand::request(request_code::SEND_BATCH_MESSAGE)
         .with_ext("a", "PG")
         .with_ext("b", "BadBatch")
@@ -232,16 +244,16 @@ async fn frames_that_never_end_cost_what_they_sent() {
         rig.invoke_broker(request).await.code,
         response_code::SUCCESS
     );
-    drop(held);
     assert_serving(&rig).await;
     rig.stop().await;
 }
 
-fn resident_bytes() -> usize {
+/// Unlike the resident size, this includes memory that is reserved and not written yet.
+fn allocated_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status
         .lines()
-        .find(|line| line.starts_with("VmRSS:"))
+        .find(|line| line.starts_with("VmData:"))
         .unwrap();
     let kib: usize = line.split_whitespace().nth(1).unwrap().parse().unwrap();
     kib * 1024

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use admin::{AdminClient, publish_queues, send_to};
 use config::key::Redacted;
+use harness::{TIMEOUT, TestCluster};
 use protocol::body::{
     CreateTopicListRequestBody, PERM_READ, PERM_WRITE, RegisterBrokerBody, SubscriptionGroupConfig,
     TopicConfig, UserInfo,
@@ -17,8 +18,6 @@ use remoting::Credentials;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-
-use crate::test_cluster::{TIMEOUT, TestCluster};
 
 const PERM: i32 = PERM_READ | PERM_WRITE;
 

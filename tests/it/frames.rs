@@ -9,11 +9,10 @@ use std::io::Read;
 use std::path::Path;
 
 use flate2::read::GzDecoder;
+use harness::{TIMEOUT, TestCluster};
 use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::{ClientConfig, RemotingClient};
 use serde_json::Value;
-
-use crate::test_cluster::{TIMEOUT, TestCluster};
 
 struct RecordedExchange {
     place: String,

@@ -15,4 +15,3 @@ mod monitoring;
 mod operator;
 mod replication;
 mod routes;
-mod test_cluster;

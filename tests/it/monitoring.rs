@@ -6,12 +6,11 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use broker::{Broker, BrokerSettings};
 use config::broker::BrokerRole;
+use harness::{TestCluster, broker_config, free_port, start_broker};
 use serde_json::Value;
 
 use super::docs::assert_section;
-use super::test_cluster::{TestCluster, broker_config};
 
 fn file(path: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -51,11 +50,6 @@ fn alerts() -> Value {
     Value::Array(["alerts.yaml", "operator-alerts.yaml"].map(read).into())
 }
 
-fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
-}
-
 /// The metrics of a master, a slave, a member of a dledger group, a name server, the operator and
 /// the sidecar for backups.
 async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
@@ -64,9 +58,7 @@ async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     let of = async |change: &dyn Fn(&mut broker::BrokerConfig)| {
         let mut config = broker_config(&rig.name_server, directory.path());
         change(&mut config);
-        let broker = Broker::start(BrokerSettings::new(config).unwrap())
-            .await
-            .unwrap();
+        let broker = start_broker(config).await;
         let metrics = broker.metrics();
         broker.shutdown().await;
         parse_descriptions(&metrics)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use admin::{AdminClient, send_to};
 use broker::{Broker, BrokerSettings};
 use config::broker::{BrokerConfig, BrokerRole, ConfigSource};
+use harness::{TIMEOUT, TestCluster, broker_config};
 use namesrv::{NameServer, NamesrvConfig};
 use operator_core::plan::scaling::MetadataCopy;
 use operator_core::plan::{ReplicationStatus, ServerReport};
@@ -21,8 +22,6 @@ use protocol::body::{MessageQueue, SubscriptionGroupConfig, TopicConfig};
 use protocol::{RemotingCommand, request_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 use serde_json::json;
-
-use crate::test_cluster::{TIMEOUT, TestCluster, broker_config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_operator_sees_a_slave_follow_and_tells_a_broker_its_keys() {

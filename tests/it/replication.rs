@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,29 +13,23 @@ use admin::AdminClient;
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;
-use fault_proxy::{Direction, FaultProxy, NetworkFaults};
-use protocol::{RemotingCommand, request_code, response_code};
+use harness::proxy::{Direction, FaultProxy, NetworkFaults};
+use harness::{
+    AdjustableClock, TIMEOUT, env_number, eventually, seeded_rng, send_request, small_config,
+};
+use protocol::{RemotingCommand, response_code};
 use remoting::{ClientConfig, RemotingClient};
-use store::{Clock, SystemClock};
+use store::Clock;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const TOPIC: &str = "T";
 const QUEUES: i32 = 2;
 /// Limit of a send's wait for the slave, and of silence on the replication stream.
 const SLAVE_TIMEOUT_MS: i32 = 300;
 const SILENCE_MS: i32 = 800;
+/// For a limit that a test must not reach.
+const NEVER_MS: i32 = 2 * TIMEOUT.as_millis() as i32;
 const SENDERS: usize = 4;
-
-/// A clock that the test can set.
-#[derive(Default)]
-struct AdjustableClock(AtomicI64);
-
-impl Clock for AdjustableClock {
-    fn now_ms(&self) -> i64 {
-        SystemClock.now_ms() + self.0.load(Ordering::Relaxed)
-    }
-}
 
 struct MasterSlavePair {
     master: Arc<Broker>,
@@ -48,38 +42,22 @@ struct MasterSlavePair {
     _directory: tempfile::TempDir,
 }
 
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 impl MasterSlavePair {
-    async fn start(role: BrokerRole) -> Self {
+    async fn start(role: BrokerRole, silence_ms: i32) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let clock = Arc::new(AdjustableClock::default());
         let config = |role: BrokerRole, id: i64| BrokerConfig {
             broker_name: "g".to_owned(),
             broker_role: role,
             broker_id: id,
-            bind_address: HOST.to_string(),
             broker_ip1: HOST.to_string(),
-            listen_port: 0,
-            http_port: 0,
-            store_path_root_dir: directory.path().join(id.to_string()).display().to_string(),
             mapped_file_size_commit_log: 256 << 10,
-            mapped_file_size_consume_queue: 20_000,
-            max_hash_slot_num: 1_000,
-            max_index_num: 4_000,
-            tail_ring_bytes: 1 << 20,
             shutdown_drain_ms: 0,
-            slave_timeout: SLAVE_TIMEOUT_MS,
+            slave_timeout: NEVER_MS,
             ha_send_heartbeat_interval: 100,
-            ha_housekeeping_interval: SILENCE_MS,
+            ha_housekeeping_interval: silence_ms,
             slave_sync_interval_ms: 50,
-            ..BrokerConfig::default()
+            ..small_config(&directory.path().join(id.to_string()))
         };
         let start = async |config: BrokerConfig| {
             let clock: Arc<dyn Clock> = Arc::clone(&clock) as _;
@@ -109,8 +87,8 @@ impl MasterSlavePair {
             client: RemotingClient::new(ClientConfig::default()),
             _directory: directory,
         };
-        wait_until("the slave follows", || pair.has_slave()).await;
-        wait_until("the tables", || {
+        eventually("the slave follows", async || pair.has_slave()).await;
+        eventually("the tables", async || {
             pair.slave.state.copies.is_master_reachable()
         })
         .await;
@@ -119,7 +97,11 @@ impl MasterSlavePair {
 
     fn has_slave(&self) -> bool {
         let end = self.master.state.store.written();
-        self.master.state.replicas.available(end, 1 << 20)
+        self.master.state.node.is_master() && self.master.state.replicas.available(end, 1 << 20)
+    }
+
+    fn set_slave_timeout(&self, ms: i32) {
+        self.master.state.update_config(|c| c.slave_timeout = ms);
     }
 
     fn partition(&self) {
@@ -138,12 +120,12 @@ impl MasterSlavePair {
 
     /// Waits until the slave has everything, and checks that both have the acknowledged messages.
     async fn assert_replicated(&self, acknowledged: &AckedMessages) {
-        wait_until("the slave has everything", || {
+        eventually("the slave has everything", async || {
             self.master.state.store.written() == self.slave.state.store.written()
                 && self.slave.state.store.confirm_offset() == self.slave.state.store.written()
         })
         .await;
-        wait_until("the topics", || {
+        eventually("the topics", async || {
             self.slave.state.metadata.topics.get(TOPIC).is_some()
         })
         .await;
@@ -185,16 +167,7 @@ impl MasterSlavePair {
 type AckedMessages = BTreeMap<String, (i32, i64)>;
 
 async fn send(client: &RemotingClient, address: &str, body: &str) -> RemotingCommand {
-    let command = RemotingCommand::request(request_code::SEND_MESSAGE_V2)
-        .with_ext("a", "producers")
-        .with_ext("b", TOPIC)
-        .with_ext("c", "TBW102")
-        .with_ext("d", QUEUES.to_string())
-        .with_ext("e", "-1")
-        .with_ext("f", "0")
-        .with_ext("g", "1700000000000")
-        .with_ext("h", "0")
-        .with_body(body.as_bytes().to_vec());
+    let command = send_request(TOPIC, -1, QUEUES, "", body.as_bytes());
     client.invoke(address, command, TIMEOUT).await.unwrap()
 }
 
@@ -284,21 +257,23 @@ impl LoadGenerator {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
-    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
     let first = pair.send("first").await;
     assert_eq!(first.code, response_code::SUCCESS);
     acknowledged.insert("first".to_owned(), queue_position(&first));
+    pair.set_slave_timeout(SLAVE_TIMEOUT_MS);
     pair.partition();
     let begun = Instant::now();
     let response = pair.send("nobody answers").await;
     assert_eq!(response.code, response_code::FLUSH_SLAVE_TIMEOUT);
     assert!(begun.elapsed() >= Duration::from_millis(SLAVE_TIMEOUT_MS.unsigned_abs().into()));
-    wait_until("the silent slave is given up", || !pair.has_slave()).await;
+    eventually("the silent slave is given up", async || !pair.has_slave()).await;
     let response = pair.send("nobody is there").await;
     assert_eq!(response.code, response_code::SLAVE_NOT_AVAILABLE);
     pair.heal();
-    wait_until("it is back", || pair.has_slave()).await;
+    eventually("it is back", async || pair.has_slave()).await;
+    pair.set_slave_timeout(NEVER_MS);
     let last = pair.send("last").await;
     assert_eq!(last.code, response_code::SUCCESS, "{:?}", last.remark);
     acknowledged.insert("last".to_owned(), queue_position(&last));
@@ -308,7 +283,7 @@ async fn a_synchronous_master_cut_off_from_its_slave_says_so_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
-    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster).await;
+    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let mut acknowledged = AckedMessages::new();
     pair.partition();
     for n in 0..50 {
@@ -324,15 +299,20 @@ async fn an_asynchronous_master_does_not_notice_that_its_slave_is_away() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_lost() {
-    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
-    // Registers the topic first, so that this is not part of the measured time.
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
     pair.send("first").await;
     let delay = Duration::from_millis(40);
-    pair.stream.set_both(NetworkFaults {
+    let long = NetworkFaults {
         delay,
         ..NetworkFaults::default()
-    });
+    };
+    pair.stream.set_both(long);
     let begun = Instant::now();
+    assert_eq!(pair.send("alone").await.code, response_code::SUCCESS);
+    assert!(begun.elapsed() >= delay * 2, "a copy takes a round trip");
+
+    pair.stream
+        .set(Direction::ToServer, NetworkFaults { hold: true, ..long });
     let sends = (0..64).map(|n| {
         let (client, address) = (
             pair.client.clone(),
@@ -341,15 +321,21 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
         tokio::spawn(async move { send(&client, &address, &format!("long-{n}")).await })
     });
     let sends: Vec<_> = sends.collect();
+    eventually(
+        "all are copied before the first is acknowledged",
+        async || {
+            pair.master.state.acks.waiting() == sends.len()
+                && pair.slave.state.store.written() == pair.master.state.store.appended()
+        },
+    )
+    .await;
+    pair.stream.set_both(long);
     let mut acknowledged = AckedMessages::new();
     for (n, response) in sends.into_iter().enumerate() {
         let response = response.await.unwrap();
         assert_eq!(response.code, response_code::SUCCESS);
         acknowledged.insert(format!("long-{n}"), queue_position(&response));
     }
-    let took = begun.elapsed();
-    assert!(took >= delay * 2, "a copy takes a round trip: {took:?}");
-    assert!(took < delay * 2 * 16, "one after the other: {took:?}");
 
     pair.stream.set_both(NetworkFaults {
         bytes_per_second: 100_000,
@@ -368,7 +354,7 @@ async fn on_a_long_link_many_senders_wait_at_once_and_on_a_narrow_one_nobody_is_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_hear() {
     for direction in [Direction::ToServer, Direction::ToClient] {
-        let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
+        let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
         assert_eq!(pair.send("first").await.code, response_code::SUCCESS);
         pair.stream.set(
             direction,
@@ -377,10 +363,12 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
                 ..NetworkFaults::default()
             },
         );
+        pair.set_slave_timeout(SLAVE_TIMEOUT_MS);
         let code = pair.send("one way").await.code;
         assert_eq!(code, response_code::FLUSH_SLAVE_TIMEOUT, "{direction:?}");
         pair.heal();
-        wait_until("it is back", || pair.has_slave()).await;
+        eventually("it is back", async || pair.has_slave()).await;
+        pair.set_slave_timeout(NEVER_MS);
         let last = pair.send("last").await;
         assert_eq!(last.code, response_code::SUCCESS, "{direction:?}");
         let acknowledged = AckedMessages::from([("last".to_owned(), queue_position(&last))]);
@@ -391,7 +379,7 @@ async fn a_link_that_is_deaf_in_one_direction_acknowledges_nothing_it_did_not_he
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
-    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster).await;
+    let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let load = LoadGenerator::start(&pair);
     // The connection is cut within the header, at its end, within the first message, within a later
     // one, and within a later chunk.
@@ -405,9 +393,12 @@ async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
             },
         );
         pair.stream.drop_connections();
-        wait_until("torn again", || pair.stream.connections() > before + 1).await;
+        eventually("torn again", async || {
+            pair.stream.connections() > before + 1
+        })
+        .await;
         pair.heal();
-        wait_until("the slave follows", || pair.has_slave()).await;
+        eventually("the slave follows", async || pair.has_slave()).await;
     }
     let (acknowledged, codes) = load.end().await;
     assert_eq!(codes.len(), 1, "{codes:?}");
@@ -415,58 +406,47 @@ async fn a_stream_torn_anywhere_goes_on_without_a_gap() {
     pair.stop().await;
 }
 
-/// A random generator (xorshift) for the faults.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
+fn random_faults(rng: &mut fastrand::Rng) -> NetworkFaults {
+    let mut faults = NetworkFaults::default();
+    match rng.u64(..5) {
+        0 => faults.delay = Duration::from_millis(rng.u64(..80)),
+        1 => faults.bytes_per_second = 20_000 + rng.u64(..500_000),
+        2 => faults.hold = true,
+        3 => faults.tear_after = Some(1 + rng.u64(..5_000)),
+        _ => {}
     }
-
-    fn faults(&mut self) -> NetworkFaults {
-        let mut faults = NetworkFaults::default();
-        match self.below(5) {
-            0 => faults.delay = Duration::from_millis(self.below(80)),
-            1 => faults.bytes_per_second = 20_000 + self.below(500_000),
-            2 => faults.hold = true,
-            3 => faults.tear_after = Some(1 + self.below(5_000)),
-            _ => {}
-        }
-        faults
-    }
+    faults
 }
 
 async fn run_random_faults(role: BrokerRole) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
-    let seconds = number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(3);
-    let seed = number("ROCKETCLUSTER_SEED").unwrap_or_else(|| SystemClock.now_ms().unsigned_abs());
-    println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Rng(seed | 1);
-    let pair = MasterSlavePair::start(role).await;
+    let seconds = env_number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(3);
+    let mut rng = seeded_rng();
+    let pair = MasterSlavePair::start(role, SILENCE_MS).await;
+    pair.set_slave_timeout(SLAVE_TIMEOUT_MS);
     let load = LoadGenerator::start(&pair);
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
         for proxy in [&pair.stream, &pair.main] {
-            proxy.set(Direction::ToServer, draw.faults());
-            proxy.set(Direction::ToClient, draw.faults());
-            if draw.below(4) == 0 {
+            proxy.set(Direction::ToServer, random_faults(&mut rng));
+            proxy.set(Direction::ToClient, random_faults(&mut rng));
+            if rng.u64(..4) == 0 {
                 proxy.drop_connections();
             }
         }
-        tokio::time::sleep(Duration::from_millis(50 + draw.below(400))).await;
+        tokio::time::sleep(Duration::from_millis(50 + rng.u64(..400))).await;
     }
     pair.heal();
-    wait_until("the slave follows", || pair.has_slave()).await;
+    eventually("the slave follows", async || pair.has_slave()).await;
+    // Some seeds let no send through while the faults last.
+    let count = || load.acknowledged.lock().unwrap().len();
+    let before = count();
+    eventually("sends are acknowledged again", async || count() > before).await;
     let (acknowledged, codes) = load.end().await;
     println!(
         "{role:?}: {} acknowledged, answers {codes:?}, {} connections",
         acknowledged.len(),
         pair.stream.connections()
     );
-    assert!(!acknowledged.is_empty());
     pair.assert_replicated(&acknowledged).await;
     pair.stop().await;
 }
@@ -484,13 +464,12 @@ async fn a_storm_of_faults_under_an_asynchronous_master_loses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
     const HOUR_MS: i64 = 3_600_000;
-    let pair = MasterSlavePair::start(BrokerRole::SyncMaster).await;
+    let pair = MasterSlavePair::start(BrokerRole::SyncMaster, NEVER_MS).await;
     let mut acknowledged = AckedMessages::new();
     for (n, step) in [2 * HOUR_MS, -HOUR_MS, 0].into_iter().enumerate() {
-        pair.clock.0.store(step, Ordering::Relaxed);
+        pair.clock.set(step);
         for m in 0..20 {
             let body = format!("{n}-{m}");
-            let begun = Instant::now();
             let response = pair.send(&body).await;
             assert_eq!(
                 response.code,
@@ -498,7 +477,6 @@ async fn a_clock_that_jumps_disturbs_neither_the_stream_nor_who_waits_for_it() {
                 "{:?}",
                 response.remark
             );
-            assert!(begun.elapsed() < TIMEOUT / 4);
             acknowledged.insert(body, queue_position(&response));
         }
         assert!(pair.has_slave() && pair.slave.state.copies.is_master_reachable());

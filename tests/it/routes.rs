@@ -1,10 +1,8 @@
 //! When the creation of a topic is acknowledged, the topic has a route, so that new clients can use
 //! it at once.
 
-use protocol::header::SendMessageRequestHeaderV2;
+use harness::{TestCluster, send_request};
 use protocol::{RemotingCommand, request_code, response_code};
-
-use crate::test_cluster::TestCluster;
 
 const TOPICS: usize = 30;
 
@@ -18,19 +16,8 @@ async fn a_send_that_creates_a_topic_is_answered_when_the_topic_has_a_route() {
     let rig = TestCluster::start().await;
     for n in 0..TOPICS {
         let topic = format!("made-by-send-{n}");
-        let header = SendMessageRequestHeaderV2 {
-            producer_group: "P".to_owned(),
-            topic: topic.clone(),
-            default_topic: "TBW102".to_owned(),
-            default_topic_queue_nums: 4,
-            ..Default::default()
-        };
         let response = rig
-            .invoke_broker(
-                RemotingCommand::request(request_code::SEND_MESSAGE_V2)
-                    .with_header(&header)
-                    .with_body("body"),
-            )
+            .invoke_broker(send_request(&topic, 0, 4, "", b"body"))
             .await;
         assert_eq!(
             response.code,

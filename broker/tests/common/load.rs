@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use harness::eventually;
 use protocol::header::SendMessageRequestHeader;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
-
-use super::until;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
@@ -80,7 +79,7 @@ impl LoadGenerator {
     /// Waits until `more` further messages are acknowledged.
     pub(crate) async fn acknowledged(&self, more: u64) {
         let target = self.seen.count.load(Ordering::Relaxed) + more;
-        until("enough acknowledgements", async || {
+        eventually("enough acknowledgements", async || {
             self.seen.count.load(Ordering::Relaxed) >= target
         })
         .await;

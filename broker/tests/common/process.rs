@@ -1,16 +1,14 @@
-//! Servers for the tests: brokers in processes of their own, and a name server in this process.
+//! Brokers in processes of their own.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-use namesrv::{NameServer, NamesrvConfig};
 use remoting::resolver::HOSTS_FILE_ENV;
 
-/// Lines of a broker's log that a failed test prints.
+/// Lprints.
 const LOG_LINES: usize = 60;
 
 /// The process of a broker. It is killed when the test ends. If the test fails, the end of the
@@ -80,42 +78,4 @@ impl Drop for BrokerProcess {
             }
         }
     }
-}
-
-/// Below the ports that the system gives to outgoing connections, so that a restarted broker finds
-/// its ports free.
-const PORTS: std::ops::Range<u32> = 20_000..32_000;
-/// A broker needs its main port, the VIP channel port two below it, and the port above it.
-const PORTS_A_BROKER: u32 = 5;
-
-/// Free ports whose neighbours are free, too. Each port is returned only once in this process.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
-    // Other test processes begin at other ports.
-    let first = std::process::id().wrapping_mul(7_919);
-    let next = || {
-        let turn = NEXT
-            .fetch_add(1, Ordering::Relaxed)
-            .wrapping_mul(PORTS_A_BROKER);
-        let within = PORTS.end - PORTS.start - PORTS_A_BROKER;
-        (PORTS.start + first.wrapping_add(turn) % within) as u16 + 2
-    };
-    std::iter::repeat_with(next)
-        .filter(|port| (port - 2..=port + 1).all(free))
-        .take(count)
-        .collect()
-}
-
-/// Starts a name server on a free port.
-pub(crate) async fn name_server(dir: &Path) -> NameServer {
-    NameServer::start(NamesrvConfig {
-        listen_port: 0,
-        bind_address: "127.0.0.1".to_owned(),
-        http_port: 0,
-        kv_config_path: dir.join("kvConfig.json"),
-        ..NamesrvConfig::default()
-    })
-    .await
-    .unwrap()
 }

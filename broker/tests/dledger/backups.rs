@@ -5,10 +5,11 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use backup::{BackupRepository, BackupSource, restore};
+use harness::eventually;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
+use rustix::process::Signal;
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, TOPIC};
-use crate::common::until;
 use crate::group::{DLedgerCluster, TestMember};
 
 const GROUP: &str = "billing";
@@ -30,7 +31,7 @@ async fn back_up(
     let end = cluster.status(leader).await.unwrap().last_offset as u64;
     let to = BackupRepository::create(to.to_str().unwrap()).unwrap();
     let mut source = BackupSource::new(node.store.clone(), None);
-    until("the backup has what was acknowledged", async || {
+    eventually("the backup has what was acknowledged", async || {
         let created = source.back_up(&to, now_ms()).await.unwrap();
         created.log.end >= end
     })
@@ -83,7 +84,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         .dledger_remove_member(&address, &gone)
         .await
         .unwrap();
-    until("the group has two members", async || {
+    eventually("the group has two members", async || {
         members(&old, leader).await == (2, 2)
     })
     .await;
@@ -91,7 +92,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     let first = back_up(&old, &load, &old.nodes[follower], &at("first")).await;
     load.acknowledged(50).await;
     let saved = old.nodes[leader].store.join("config");
-    until("offsets and groups are saved", async || {
+    eventually("offsets and groups are saved", async || {
         let has = |file: &str, text: &str| {
             let content = fs::read_to_string(saved.join(file)).unwrap_or_default();
             content
@@ -110,7 +111,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     load.stop().await;
     // The last backup is made when the broker has ended.
     let end = old.status(leader).await.unwrap().last_offset as u64;
-    old.nodes[leader].signal("-TERM");
+    old.nodes[leader].signal(Signal::TERM);
     old.nodes[leader].wait();
     let to = BackupRepository::create(at("last").to_str().unwrap()).unwrap();
     let mut source = BackupSource::new(old.nodes[leader].store.clone(), None);
@@ -134,7 +135,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         new.nodes[at].start();
     }
     for at in [0, 2] {
-        until("a member says that its word does not count", async || {
+        eventually("a member says that its word does not count", async || {
             let own = new.status(at).await;
             own.is_some_and(|s| s.members.iter().any(|m| m.id == s.self_id && !m.sure))
         })
@@ -154,7 +155,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
     for at in 0..3 {
         assert_eq!(members(&new, at).await, (3, 3), "member {at}");
         let address = &new.nodes[at].address;
-        until("each member has the topic and the group", async || {
+        eventually("each member has the topic and the group", async || {
             let topics = new.admin.topic_configs(address).await.unwrap();
             let groups = new.admin.subscription_groups(address).await.unwrap();
             topics.topic_config_table.contains_key("Later")
@@ -174,7 +175,7 @@ async fn a_new_group_begins_with_the_backups_of_another_and_has_all_that_was_ack
         .await
         .unwrap();
     node.start();
-    until("the member says that its log is another one", async || {
+    eventually("the member says that its log is another one", async || {
         let info = new.admin.broker_runtime_info(&new.nodes[again].address);
         let said = info.await.unwrap_or_default().not_ready;
         said.is_some_and(|said| said.contains("empty its volume"))

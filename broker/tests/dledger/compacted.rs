@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use harness::eventually;
 use protocol::body::TopicConfig;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, message};
-use crate::common::until;
 use crate::group::DLedgerCluster;
 use crate::metadata::expire_log;
 
@@ -48,7 +48,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
         expected.insert(key, value);
     }
     for node in &cluster.nodes {
-        until("the light queue on each member", async || {
+        eventually("the light queue on each member", async || {
             let max = cluster.admin.max_offset(&node.address, LIGHT, 0).await;
             max.is_ok_and(|max| max == 2 * KEYS as i64)
         })
@@ -56,7 +56,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     }
     let end = cluster.status(leader).await.unwrap().last_offset;
     let body = "x".repeat(60_000);
-    until("the old files to go on all members", async || {
+    eventually("the old files to go on all members", async || {
         for _ in 0..4 {
             let response = client.invoke(&address, message(&body), CALL_LIMIT).await;
             assert_eq!(response.unwrap().code, response_code::SUCCESS);
@@ -78,7 +78,7 @@ async fn the_newest_message_of_each_key_stays_on_all_members() {
     let address = &cluster.nodes[next].address;
     let (mut state, max) = (BTreeMap::new(), cluster.admin.max_offset(address, STATE, 0));
     let max = max.await.unwrap();
-    until("only the copies to be left", async || {
+    eventually("only the copies to be left", async || {
         let min = cluster.admin.min_offset(address, STATE, 0).await;
         min.is_ok_and(|min| min >= 2 * KEYS as i64)
     })

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use admin::{AdminClient, MessageExt};
+use harness::eventually;
 use protocol::body::DelayOffsetSerializeWrapper;
 use protocol::{RemotingCommand, json, request_code};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, FoundMessages, QUEUES, TOPIC, check, message, place};
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 const GROUP: &str = "readers";
@@ -18,7 +18,7 @@ const RETRIES: &str = "%RETRY%readers";
 /// Waits for the message with this offset and returns it.
 async fn arrived(admin: &AdminClient, address: &str, topic: &str, offset: i64) -> MessageExt {
     let mut found = None;
-    until("the message is there", async || {
+    eventually("the message is there", async || {
         let pulled = admin.pull(address, topic, 0, offset, 1).await;
         found = pulled
             .ok()
@@ -38,7 +38,7 @@ impl DLedgerCluster {
             let body: DelayOffsetSerializeWrapper = json::from_slice(&response.body).ok()?;
             Some(body.offset_table)
         };
-        until("the others know what was delivered", async || {
+        eventually("the others know what was delivered", async || {
             let there = table(leader).await;
             let mut alike = there.is_some();
             for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].runs()) {
@@ -130,12 +130,12 @@ async fn who_reads_from_a_follower_reads_on_when_the_leader_dies() {
         }
         found.len()
     };
-    until("the follower is read from", async || read_on().await >= 50).await;
+    eventually("the follower is read from", async || read_on().await >= 50).await;
     cluster.nodes[leader].kill();
     load.acknowledged(100).await;
     let before = read_on().await;
     load.acknowledged(100).await;
-    until("it is read on from", async || read_on().await > before).await;
+    eventually("it is read on from", async || read_on().await > before).await;
     cluster.nodes[leader].start();
     load.acknowledged(50).await;
     let acknowledged = load.stop().await;

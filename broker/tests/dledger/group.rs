@@ -3,21 +3,20 @@
 use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
 
 use admin::AdminClient;
 use broker::{Broker, BrokerConfig, BrokerSettings};
+use harness::{eventually, free_ports, name_server};
 use namesrv::NameServer;
 use protocol::body::{DLedgerState, DLedgerStatus};
 use remoting::client::RemotingClient;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use store::{Disk, SystemClock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::common::load::{AcknowledgedMessages, LoadGenerator, QUEUES, TOPIC, check, read_all};
-use crate::common::process::{BrokerProcess, free_ports, name_server};
-use crate::common::{LIMIT, until};
+use crate::common::process::BrokerProcess;
 
 pub(crate) const SENDERS: u64 = 4;
 
@@ -51,25 +50,23 @@ impl TestMember {
         self.process.is_some() || self.here.is_some()
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        let pid = self.process.as_ref().unwrap().0.id().to_string();
-        let sent = Command::new("kill").args([signal, &pid]).status().unwrap();
-        assert!(sent.success());
+    fn pid(&self) -> Pid {
+        Pid::from_child(&self.process.as_ref().unwrap().0)
     }
 
-    /// Whether SIGSTOP has reached every thread. Before that, some threads may still handle
-    /// requests.
-    pub(crate) fn is_stopped(&self) -> bool {
-        let pid = self.process.as_ref().unwrap().0.id();
-        let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-        threads.map(Result::unwrap).all(|thread| {
-            // The format is `id (name) state …`.
-            let stat = fs::read_to_string(thread.path().join("stat"));
-            stat.is_ok_and(|stat| {
-                stat.rsplit_once(") ")
-                    .is_some_and(|(_, s)| s.starts_with('T'))
-            })
-        })
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(self.pid(), signal).unwrap();
+    }
+
+    /// Whether SIGSTOP has reached every thread since the last call. Before that, some threads may
+    /// still handle requests.
+    pub(crate) fn has_stopped(&self) -> bool {
+        waitpid(
+            Some(self.pid()),
+            WaitOptions::UNTRACED | WaitOptions::NOHANG,
+        )
+        .unwrap()
+        .is_some_and(|(_, status)| status.stopped())
     }
 
     /// Whether the process has ended by itself.
@@ -164,22 +161,20 @@ impl DLedgerCluster {
 
     /// Waits for a member that reports itself as leader and fulfils `also`.
     pub(crate) async fn leader(&self, also: impl Fn(&DLedgerStatus) -> bool) -> usize {
-        let until = Instant::now() + LIMIT;
-        let mut last = Vec::new();
-        while Instant::now() < until {
-            last.clear();
+        eventually("such a leader", async || {
+            let mut last = Vec::new();
             for at in 0..self.nodes.len() {
                 let Some(status) = self.status(at).await else {
                     continue;
                 };
                 if status.state == DLedgerState::Leader && also(&status) {
-                    return at;
+                    return Ok(at);
                 }
                 last.push(status);
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("no such leader: {last:?}");
+            Err(format!("{last:?}"))
+        })
+        .await
     }
 
     pub(crate) async fn all_level(&self) -> usize {
@@ -194,7 +189,7 @@ impl DLedgerCluster {
     /// be older than a restart.
     pub(crate) async fn all_sure(&self) {
         for at in 0..self.nodes.len() {
-            until("everybody's word counts", async || {
+            eventually("everybody's word counts", async || {
                 self.status(at).await.is_some_and(|s| {
                     !s.leader_id.is_empty() && s.members.iter().any(|m| m.id == s.self_id && m.sure)
                 })
@@ -208,7 +203,7 @@ impl DLedgerCluster {
     /// Waits until the name server lists this member as master.
     pub(crate) async fn known_as_master(&self, at: usize) {
         let address = &self.nodes[at].address;
-        until("the name server knows the leader", async || {
+        eventually("the name server knows the leader", async || {
             let info = self.admin.cluster_info().await.unwrap();
             let group = info.broker_addr_table.get("group");
             group.and_then(|g| g.broker_addrs.get(&0)) == Some(address)
@@ -228,7 +223,7 @@ impl DLedgerCluster {
         let address = &self.nodes[at].address;
         let leader = self.leader(|_| true).await;
         let end = self.status(leader).await.unwrap().last_offset;
-        until("a member shows all that is committed", async || {
+        eventually("a member shows all that is committed", async || {
             let shown = self
                 .status(at)
                 .await

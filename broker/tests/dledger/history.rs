@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use harness::eventually;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 use tokio::task::JoinHandle;
@@ -19,7 +20,6 @@ use tokio::task::JoinHandle;
 use crate::common::load::{
     CALL_LIMIT, FoundMessages, QUEUES, QueuePosition, TOPIC, message, place,
 };
-use crate::common::until;
 
 /// Senders that use any member that accepts messages. In addition each member has a sender that
 /// uses only this member.
@@ -114,7 +114,7 @@ impl HistoryRecorder {
     pub(crate) async fn acknowledged(&self, more: u64) {
         let count = || self.recorded.acknowledged.load(Ordering::Relaxed);
         let target = count() + more;
-        until("enough acknowledgements", async || count() >= target).await;
+        eventually("enough acknowledgements", async || count() >= target).await;
     }
 
     /// Notes that this member was killed and will be restarted. For a moment it may show fewer

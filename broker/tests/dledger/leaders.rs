@@ -3,9 +3,10 @@
 use std::fs;
 use std::time::Instant;
 
+use harness::eventually;
 use protocol::body::{DLedgerState, DLedgerStatus};
+use rustix::process::Signal;
 
-use crate::common::LIMIT;
 use crate::group::{DLedgerCluster, SENDERS};
 
 async fn leaders_die(flush: &str) {
@@ -55,7 +56,7 @@ async fn a_leader_that_stops_hands_over_and_all_of_it_survives_the_death_of_ever
     load.acknowledged(200).await;
     let leader = cluster.leader(|_| true).await;
     load.longest_gap();
-    cluster.nodes[leader].signal("-TERM");
+    cluster.nodes[leader].signal(Signal::TERM);
     cluster.nodes[leader].wait();
     load.acknowledged(200).await;
     println!(
@@ -85,24 +86,24 @@ async fn a_leader_that_was_stopped_in_its_tracks_takes_no_late_writes_and_an_emp
     let load = cluster.load();
     load.acknowledged(200).await;
     let old = cluster.leader(|_| true).await;
-    cluster.nodes[old].signal("-STOP");
+    cluster.nodes[old].signal(Signal::STOP);
     let term = |s: &DLedgerStatus| s.term;
     let before = cluster.status((old + 1) % 3).await.map_or(0, |s| term(&s));
-    let until = Instant::now() + LIMIT;
-    let new = 'found: loop {
-        assert!(Instant::now() < until, "nobody took over");
+    let new = eventually("another member leads", async || {
         for at in (0..3).filter(|at| *at != old) {
             if let Some(status) = cluster.status(at).await
                 && status.state == DLedgerState::Leader
                 && status.term > before
             {
-                break 'found at;
+                return Some(at);
             }
         }
-    };
+        None
+    })
+    .await;
     assert_ne!(new, old);
     load.acknowledged(100).await;
-    cluster.nodes[old].signal("-CONT");
+    cluster.nodes[old].signal(Signal::CONT);
     cluster
         .leader(|s| s.term > before && s.members.iter().all(|m| m.recently_active))
         .await;

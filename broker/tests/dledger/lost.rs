@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use harness::eventually;
 use store::SlotFile;
 
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 /// Position of the boot id in a member's state file.
@@ -33,7 +33,7 @@ async fn a_power_cut_under_async_flush_is_one_also_when_the_member_starts_under_
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     for at in [0, 1] {
-        until("a member says that its word does not count", async || {
+        eventually("a member says that its word does not count", async || {
             let own = cluster.status(at).await;
             own.is_some_and(|s| s.members.iter().any(|m| m.id == s.self_id && !m.sure))
         })

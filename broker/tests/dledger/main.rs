@@ -12,18 +12,17 @@ mod disks;
 mod files;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
+mod full_disk;
 mod group;
 #[cfg(target_os = "linux")]
 mod history;
 mod leaders;
 mod lost;
 mod members;
-mod old_namesrv;
-// This needs all addresses of 127.0.0.0/8.
-mod full_disk;
 mod metadata;
+mod old_namesrv;
 #[cfg(target_os = "linux")]
-mod partitions;
+mod partitions; // needs all addresses of 127.0.0.0/8
 mod pops;
 mod settings;
 mod stopped;

@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use harness::eventually;
 use protocol::body::DLedgerStatus;
 
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     let load = cluster.load();
     load.acknowledged(50).await;
     cluster.nodes[3].start();
-    until("the fourth is taken in", async || {
+    eventually("the fourth is taken in", async || {
         let leader = cluster.leader(|_| true).await;
         let leader = &cluster.nodes[leader].address;
         let asked = cluster.admin.dledger_add_member(leader, "n3", address);
@@ -39,7 +39,7 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     load.acknowledged(50).await;
     let leaves = (0..3).find(|at| *at != leader).unwrap();
     let name = cluster.nodes[leaves].name.clone();
-    until("a member is let go", async || {
+    eventually("a member is let go", async || {
         let leader = cluster.leader(|_| true).await;
         let leader = &cluster.nodes[leader].address;
         let asked = cluster.admin.dledger_remove_member(leader, &name);

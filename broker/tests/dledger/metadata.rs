@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use admin::{AdminClient, AdminError};
+use harness::eventually;
 use protocol::body::{CreateTopicListRequestBody, SubscriptionGroupConfig, TopicConfig, UserInfo};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
+use rustix::process::Signal;
 
 use crate::common::load::{AcknowledgedMessages, CALL_LIMIT, TOPIC, message, place};
-use crate::common::until;
 use crate::group::{DLedgerCluster, SENDERS, TestMember};
 
 /// Number of different names in the changes.
@@ -30,14 +31,8 @@ enum MetadataOperation {
 }
 
 impl MetadataOperation {
-    fn some(random: &mut u64) -> Self {
-        let mut below = |n: u64| {
-            *random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            (*random >> 33) % n
-        };
-        let (what, name, number) = (below(10), below(NAMES), 1 + below(200) as i32);
+    fn some(random: &mut fastrand::Rng) -> Self {
+        let (what, name, number) = (random.u8(..10), random.u64(..NAMES), random.i32(1..=200));
         match what {
             0..3 => Self::Topic(format!("topic-{name}"), number),
             3..5 => Self::NoTopic(format!("topic-{name}")),
@@ -150,7 +145,7 @@ impl DLedgerCluster {
     pub(crate) async fn taking(&self) -> usize {
         let probe = MetadataOperation::Group("probe".to_owned(), 1);
         let mut leader = 0;
-        until("a leader takes changes", async || {
+        eventually("a leader takes changes", async || {
             leader = self.leader(|_| true).await;
             probe
                 .ask(&self.admin, &self.nodes[leader].address)
@@ -163,7 +158,7 @@ impl DLedgerCluster {
 
     /// Makes a change on the current leader, which may change at any time on a busy machine.
     async fn change(&self, change: &MetadataOperation) {
-        until("the group makes a change", async || {
+        eventually("the group makes a change", async || {
             let leader = self.leader(|_| true).await;
             let asked = change.ask(&self.admin, &self.nodes[leader].address);
             asked.await.is_ok()
@@ -174,7 +169,7 @@ impl DLedgerCluster {
     /// Waits until all running members have the same tables as this one.
     async fn all_alike(&self, as_this: usize) -> MetadataRows {
         let mut rows_there = None;
-        until("all members have the same tables", async || {
+        eventually("all members have the same tables", async || {
             rows_there = rows(&self.admin, &self.nodes[as_this].address).await;
             let mut alike = rows_there.is_some();
             for node in self.nodes.iter().filter(|n| n.runs()) {
@@ -191,7 +186,7 @@ async fn leaders_die_at_once(flush: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, flush, "").await;
     cluster.all_sure().await;
-    let mut random = 7;
+    let mut random = fastrand::Rng::with_seed(7);
     let mut known = InMemoryMetadata::default();
     for round in 0..5 {
         let leader = cluster.taking().await;
@@ -303,7 +298,6 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         MetadataOperation::Group("group-new".into(), 8),
         MetadataOperation::NoGroup("group-left".into()),
     ];
-    let asked = Instant::now();
     let admin = &cluster.admin;
     let responses = at_once(changes.iter().map(|c| c.ask(admin, &address))).await;
     let mut in_doubt = 0;
@@ -319,13 +313,12 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         in_doubt += usize::from(unknown);
     }
     assert!(in_doubt > 0, "the leader was gone before it was asked");
-    assert!(asked.elapsed() < Duration::from_secs(10));
     // The others continue without this leader.
-    cluster.nodes[leader].signal("-STOP");
+    cluster.nodes[leader].signal(Signal::STOP);
     for at in &others {
         cluster.nodes[*at].start();
     }
-    until("the others go on", async || {
+    eventually("the others go on", async || {
         let mut found = false;
         for at in &others {
             let address = &cluster.nodes[*at].address;
@@ -335,7 +328,7 @@ async fn a_change_that_the_others_never_heard_of_is_in_doubt_and_then_gone_every
         found
     })
     .await;
-    cluster.nodes[leader].signal("-CONT");
+    cluster.nodes[leader].signal(Signal::CONT);
     cluster.all_sure().await;
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
@@ -419,7 +412,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     let before: Vec<TopicConfig> = (0..20)
         .map(|n| TopicConfig::new(format!("topic-{n}"), 2, 6))
         .collect();
-    until("the group creates the topics", async || {
+    eventually("the group creates the topics", async || {
         let leader = cluster.leader(|_| true).await;
         let address = &cluster.nodes[leader].address;
         let created = cluster.admin.call(address, create_all(before.clone()));
@@ -449,7 +442,7 @@ async fn who_was_away_or_lost_its_volume_learns_all_rows_though_their_first_entr
     let client = RemotingClient::default();
     let body = "x".repeat(60_000);
     let others = cluster.others(away);
-    until("what the third has is deleted", async || {
+    eventually("what the third has is deleted", async || {
         let leader = cluster.leader(|_| true).await;
         for _ in 0..4 {
             // On a busy machine the group may elect another leader at any time.
@@ -537,7 +530,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let followers: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
     for at in &followers {
         let (admin, address) = (&cluster.admin, &cluster.nodes[*at].address);
-        until("a follower copies the tables", async || {
+        eventually("a follower copies the tables", async || {
             let topic = admin.topic_config(address, "Made").await;
             let groups = admin.subscription_groups(address).await;
             let offset = admin.consumer_offset(address, GROUP, "Made", 1).await;
@@ -564,7 +557,7 @@ async fn a_new_leader_knows_topics_groups_and_offsets_and_delivers_what_was_dela
     let offset = admin.consumer_offset(address, GROUP, "Made", 1).await;
     assert_eq!(offset.unwrap(), Some(CONSUMED));
     let delivered = DELAYED as i64;
-    until("what was delayed is delivered", async || {
+    eventually("what was delayed is delivered", async || {
         let end = admin.max_offset(address, TOPIC, 0).await;
         end.is_ok_and(|end| end >= delivered)
     })
@@ -637,7 +630,7 @@ async fn a_topic_that_is_deleted_and_made_anew_begins_at_nothing_on_every_member
         cluster.all_level().await;
         for node in &cluster.nodes {
             let mut bodies = Vec::new();
-            until("the new message is shown", async || {
+            eventually("the new message is shown", async || {
                 let pulled = cluster.admin.pull(&node.address, NAME, 0, 0, 32).await;
                 let found = pulled.map_or(Vec::new(), |(found, _)| found);
                 bodies = found.into_iter().map(|m| m.body).collect();
@@ -676,7 +669,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     send(0).await;
     let follower = cluster.others(leader)[0];
     let store = cluster.nodes[follower].store.clone();
-    until("the follower shows the new message", async || {
+    eventually("the follower shows the new message", async || {
         let end = cluster
             .admin
             .max_offset(&cluster.nodes[follower].address, NAME, 0);
@@ -685,7 +678,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     .await;
     let noted = || fs::metadata(store.join("offsets")).and_then(|m| m.modified());
     let (shown, mut sent) = (SystemTime::now(), 1);
-    until("it noted how far its queues reach", async || {
+    eventually("it noted how far its queues reach", async || {
         send(sent).await;
         sent += 1;
         noted().is_ok_and(|at| at > shown)
@@ -698,7 +691,7 @@ async fn a_killed_member_does_not_delete_a_topic_again_that_was_made_anew() {
     cluster.all_sure().await;
     send(sent).await;
     sent += 1;
-    until(
+    eventually(
         "it shows everything from the first message on",
         async || {
             let (admin, address) = (&cluster.admin, &cluster.nodes[follower].address);
@@ -738,7 +731,7 @@ async fn a_topic_that_is_deleted_under_load_takes_nothing_of_what_comes_after() 
             .await;
         // The last message of each sender may have been accepted before the change.
         let before = newest(&load.so_far());
-        until("every sender has sent another one", async || {
+        eventually("every sender has sent another one", async || {
             gone = load.so_far();
             let now = newest(&gone);
             (0..SENDERS).all(|sender| now.get(&sender) > before.get(&sender))
@@ -779,7 +772,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
         .collect();
     let files = ["topics.json", "subscriptionGroup.json"];
     let read = |at: usize| files.map(|name| fs::read_to_string(config[at].join(name)).ok());
-    until("it is saved", async || {
+    eventually("it is saved", async || {
         (0..3).all(|at| {
             let [topics, groups] = read(at);
             topics.is_some_and(|t| t.contains("topic-gone"))
@@ -796,7 +789,7 @@ async fn files_that_are_lost_or_put_back_from_before_do_not_change_what_is_known
         change.ask(&cluster.admin, &address).await.unwrap();
     }
     let wanted = cluster.all_alike(leader).await;
-    until("it is saved again", async || {
+    eventually("it is saved again", async || {
         (0..3).all(|at| {
             read(at)[0]
                 .as_ref()

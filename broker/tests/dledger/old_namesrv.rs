@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use harness::eventually;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::RequestView;
 use remoting::server::{self, RemotingService, ServerConfig};
+use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 /// This name server answers slowly, so that registrations and unregistrations overlap.
@@ -105,12 +106,12 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
             .leader(|s| s.members.iter().all(|m| m.recently_active && m.sure))
             .await;
         let registered = cluster.nodes[leader].address.clone();
-        until("the leader is registered as the master", async || {
+        eventually("the leader is registered as the master", async || {
             names.master().as_ref() == Some(&registered)
                 && names.0.lock().unwrap().addresses.len() == 3
         })
         .await;
-        cluster.nodes[leader].signal("-TERM");
+        cluster.nodes[leader].signal(Signal::TERM);
         cluster.nodes[leader].wait();
         {
             let known = names.0.lock().unwrap();
@@ -119,7 +120,7 @@ async fn a_name_server_of_4_x_keeps_the_new_master_when_the_old_one_stops() {
         }
         let new = cluster.leader(|_| true).await;
         let registered = cluster.nodes[new].address.clone();
-        until("the new leader is registered as the master", async || {
+        eventually("the new leader is registered as the master", async || {
             names.master().as_ref() == Some(&registered)
         })
         .await;

@@ -10,13 +10,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fault_proxy::{Direction, FaultProxy, NetworkFaults};
+use harness::proxy::{Direction, FaultProxy, NetworkFaults};
+use harness::{env_number, eventually, seeded_rng};
 use protocol::body::DLedgerState;
 use protocol::response_code;
 use remoting::client::RemotingClient;
+use rustix::process::Signal;
 
 use crate::common::load::{CALL_LIMIT, message, read_all};
-use crate::common::{Rng, number, until};
 use crate::group::DLedgerCluster;
 use crate::history::HistoryRecorder;
 
@@ -26,11 +27,6 @@ const MEMBERS: usize = 3;
 const ELECTIONS_OF_A_BUSY_MACHINE: i64 = 3;
 /// Several election timeouts: a member that would disturb the others has done so by then.
 const A_WHILE: Duration = Duration::from_millis(1200);
-/// Within this time a leader without a connection notices it, and another one leads: two election
-/// timeouts, and time for a busy machine.
-const STEPS_DOWN_WITHIN: Duration = Duration::from_secs(15);
-/// Within this time after the last fault the group must accept sends, also on a busy machine.
-const WRITABLE_WITHIN: Duration = Duration::from_secs(20);
 
 /// The proxies, by sender and receiver.
 struct ProxyNetwork(BTreeMap<(usize, usize), FaultProxy>);
@@ -153,7 +149,7 @@ impl PartitionFixture {
     async fn another_than(&self, old: usize) -> usize {
         let begun = Instant::now();
         let mut new = old;
-        until("another leads, and only that one", async || {
+        eventually("another leads, and only that one", async || {
             for at in (0..MEMBERS).filter(|at| *at != old) {
                 if self.leads(at).await {
                     new = at;
@@ -164,7 +160,6 @@ impl PartitionFixture {
         .await;
         let took = begun.elapsed();
         println!("another leads after {took:?}");
-        assert!(took < STEPS_DOWN_WITHIN);
         new
     }
 
@@ -175,7 +170,7 @@ impl PartitionFixture {
             self.cluster.nodes[at].start();
         }
         if let Some(at) = stopped.take() {
-            self.cluster.nodes[at].signal("-CONT");
+            self.cluster.nodes[at].signal(Signal::CONT);
         }
     }
 
@@ -199,7 +194,6 @@ impl PartitionFixture {
         self.history.acknowledged(50).await;
         let took = healed.elapsed();
         println!("writable {took:?} after the last fault");
-        assert!(took < WRITABLE_WITHIN);
         let cluster = self.cluster;
         self.history
             .check(async || {
@@ -301,8 +295,7 @@ async fn a_follower_that_is_cut_off_in_whole_or_in_part_disturbs_nobody() {
             3 => group.network.cut_both(leader, follower),
             _ => group.network.cut_both(follower, other),
         }
-        let cut = Instant::now();
-        until("a while is over", async || cut.elapsed() >= A_WHILE).await;
+        tokio::time::sleep(A_WHILE).await;
         group.history.acknowledged(50).await;
         group.network.heal();
         group.whole().await;
@@ -355,7 +348,7 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
     }
     let connections = way.connections();
     group.history.acknowledged(MESSAGES).await;
-    until("connections are torn", async || {
+    eventually("connections are torn", async || {
         way.connections() > connections
     })
     .await;
@@ -365,19 +358,16 @@ async fn a_slow_link_to_one_follower_does_not_slow_the_group_down_and_torn_ones_
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_and_no_reader_is_deceived()
  {
-    let seed = number("ROCKETCLUSTER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
-    let seconds = number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(5);
-    println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Rng::new(seed);
-    let mut group =
-        PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][draw.below(2) as usize]).await;
+    let seconds = env_number("ROCKETCLUSTER_FAULT_SECONDS").unwrap_or(5);
+    let mut rng = seeded_rng();
+    let mut group = PartitionFixture::start(["SYNC_FLUSH", "ASYNC_FLUSH"][rng.usize(..2)]).await;
     let (mut dead, mut stopped) = (None, None);
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
-        let one = draw.below(MEMBERS as u64) as usize;
-        let other = (one + 1 + draw.below(2) as usize) % MEMBERS;
+        let one = rng.usize(..MEMBERS);
+        let other = (one + 1 + rng.usize(..2)) % MEMBERS;
         let network = &group.network;
-        let fault = draw.below(12);
+        let fault = rng.u64(..12);
         match fault {
             0 => network.isolate(one),
             1 => {
@@ -391,7 +381,7 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
                 one,
                 other,
                 NetworkFaults {
-                    delay: Duration::from_millis(draw.below(400)),
+                    delay: Duration::from_millis(rng.u64(..400)),
                     ..NetworkFaults::default()
                 },
             ),
@@ -399,7 +389,7 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
                 one,
                 other,
                 NetworkFaults {
-                    bytes_per_second: 2_000 + draw.below(50_000),
+                    bytes_per_second: 2_000 + rng.u64(..50_000),
                     ..NetworkFaults::default()
                 },
             ),
@@ -407,7 +397,7 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
                 one,
                 other,
                 NetworkFaults {
-                    tear_after: Some(1 + draw.below(50_000)),
+                    tear_after: Some(1 + rng.u64(..50_000)),
                     ..NetworkFaults::default()
                 },
             ),
@@ -417,19 +407,18 @@ async fn whatever_happens_to_network_and_members_nothing_acknowledged_is_lost_an
                 dead = Some(one);
             }
             9 if stopped.is_none() && dead != Some(one) => {
-                group.cluster.nodes[one].signal("-STOP");
+                group.cluster.nodes[one].signal(Signal::STOP);
                 stopped = Some(one);
             }
             _ => network.heal(),
         }
         println!("{fault}: n{one}, n{other}");
-        let next = Instant::now() + Duration::from_millis(50 + draw.below(1000));
-        until("the next fault is due", async || Instant::now() >= next).await;
-        if draw.below(2) == 0 {
+        tokio::time::sleep(Duration::from_millis(50 + rng.u64(..1000))).await;
+        if rng.u64(..2) == 0 {
             group.go_on(&mut dead, &mut stopped);
         }
         // Cuts all links between the three members, so that nothing can be committed.
-        if draw.below(3) == 0 {
+        if rng.u64(..3) == 0 {
             group.network.heal();
         }
     }

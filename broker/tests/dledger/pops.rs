@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use harness::eventually;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message, place};
-use crate::common::until;
 use crate::filling_disk::FillingDisk;
 use crate::group::DLedgerCluster;
 
@@ -90,7 +90,7 @@ async fn a_new_leader_knows_what_consumers_have() {
     let free = change(request_code::CHANGE_MESSAGE_INVISIBLETIME, &held, "1");
     let free = named(free).with_ext("invisibleTime", "0");
     assert_eq!(call(&address, free).await.code, response_code::SUCCESS);
-    until("the message comes again", async || {
+    eventually("the message comes again", async || {
         let again = call(&address, pop("1000")).await;
         again.code == response_code::SUCCESS && again.body.windows(4).any(|part| part == b"held")
     })
@@ -121,19 +121,19 @@ async fn a_leader_that_is_elected_while_all_disks_are_full_serves_pops() {
         }
         false
     };
-    until("a send", async || {
+    eventually("a send", async || {
         succeeds(message("backlog").with_ext("queueId", "0")).await
     })
     .await;
     disk.fill(93);
-    until("full disks", async || {
+    eventually("full disks", async || {
         brokers.iter().all(|b| b.state.store.writable().is_err())
     })
     .await;
     if let Some(leader) = brokers.iter().find(|b| b.state.node.is_master()) {
         leader.shutdown().await;
     }
-    until("a pop", async || succeeds(pop("1000")).await).await;
+    eventually("a pop", async || succeeds(pop("1000")).await).await;
     assert!(!succeeds(message("refused")).await);
     cluster.end().await;
 }

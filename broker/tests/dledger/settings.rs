@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use harness::eventually;
 use store::RealDisk;
 
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 /// Sets a key in a member's property file.
@@ -51,7 +51,7 @@ async fn members_sync_as_each_is_told_and_one_whose_files_have_another_size_is_l
         .collect();
     assert_eq!(modes, ["SYNC_FLUSH", "ASYNC_FLUSH", "SYNC_FLUSH"]);
     let other = Arc::clone(cluster.nodes[2].here.as_ref().unwrap());
-    until("who is left out says why", async || {
+    eventually("who is left out says why", async || {
         let why = other.ready().err().unwrap_or_default();
         why.contains("mappedFileSizeCommitLog=1048576 and this member 2097152")
     })

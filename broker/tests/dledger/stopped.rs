@@ -1,10 +1,11 @@
 //! Leaders that are paused (SIGSTOP), and leaders that are asked to stop.
 
+use harness::{TIMEOUT, eventually};
 use protocol::body::DLedgerState;
 use remoting::client::RemotingClient;
+use rustix::process::Signal;
 
 use crate::common::load::{CALL_LIMIT, message, place, read_all};
-use crate::common::{LIMIT, until};
 use crate::group::DLedgerCluster;
 
 /// Sends that wait in the sockets of the paused leader.
@@ -13,7 +14,7 @@ const WAITING: usize = 4;
 /// Waits until one of these members itself reports that it leads.
 async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
     let mut leader = None;
-    until("one of the others leads", async || {
+    eventually("one of the others leads", async || {
         for &at in members {
             let status = cluster.status(at).await;
             if status.is_some_and(|s| s.state == DLedgerState::Leader) {
@@ -41,23 +42,23 @@ async fn what_waited_in_the_sockets_of_a_stopped_leader_is_not_acknowledged_by_i
         let response = client.invoke(&address, message("in time"), CALL_LIMIT);
         assert!(place(&response.await.unwrap()).is_some());
     }
-    cluster.nodes[old].signal("-STOP");
-    until("it is stopped", async || cluster.nodes[old].is_stopped()).await;
+    cluster.nodes[old].signal(Signal::STOP);
+    eventually("it is stopped", async || cluster.nodes[old].has_stopped()).await;
     let late: Vec<_> = clients
         .into_iter()
         .map(|client| {
             let address = address.clone();
-            tokio::spawn(async move { client.invoke(&address, message("late"), LIMIT).await })
+            tokio::spawn(async move { client.invoke(&address, message("late"), TIMEOUT).await })
         })
         .collect();
     led_by_one_of(&cluster, &others).await;
     load.acknowledged(100).await;
-    cluster.nodes[old].signal("-CONT");
+    cluster.nodes[old].signal(Signal::CONT);
     for response in late {
         let acknowledged = response.await.unwrap().ok().as_ref().and_then(place);
         assert_eq!(acknowledged, None);
     }
-    until("the one that was stopped follows", async || {
+    eventually("the one that was stopped follows", async || {
         let status = cluster.status(old).await;
         status.is_some_and(|s| s.state == DLedgerState::Follower)
     })
@@ -91,9 +92,9 @@ async fn a_preferred_leader_that_goes_is_not_made_leader_again_while_it_drains()
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), CALL_LIMIT);
     assert!(place(&response.await.unwrap()).is_some());
-    cluster.nodes[0].signal("-TERM");
+    cluster.nodes[0].signal(Signal::TERM);
     led_by_one_of(&cluster, &[1, 2]).await;
-    until("the one that was told to go has gone", async || {
+    eventually("the one that was told to go has gone", async || {
         for at in 1..3 {
             let status = cluster.status(at).await;
             assert!(status.is_none_or(|s| s.leader_id != "n0"));

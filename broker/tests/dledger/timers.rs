@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use harness::eventually;
 use protocol::response_code;
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 const MESSAGES: usize = 20;
@@ -38,7 +38,7 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
         max.unwrap_or(0)
     };
     send("first", 1).await;
-    until("the first message", async || delivered(old).await == 1).await;
+    eventually("the first message", async || delivered(old).await == 1).await;
     let mut expected = BTreeSet::from(["first".to_owned()]);
     for n in 0..MESSAGES {
         let body = n.to_string();
@@ -49,7 +49,7 @@ async fn a_new_leader_delivers_what_the_old_one_has_not() {
     cluster.nodes[old].kill();
     let new = cluster.taking().await;
     // What the old leader delivered in its last second may come twice, but nothing is missing.
-    until("all messages at the new leader", async || {
+    eventually("all messages at the new leader", async || {
         let address = &cluster.nodes[new].address;
         let (messages, _) = match cluster.admin.pull(address, TOPIC, 0, 0, 32).await {
             Ok(pulled) => pulled,

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use harness::eventually;
 use parking_lot::Mutex;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, TOPIC, message};
-use crate::common::until;
 use crate::group::DLedgerCluster;
 
 const COMMIT: &str = "8";
@@ -70,7 +70,7 @@ async fn a_new_leader_goes_on_with_open_half_messages_and_knows_the_others() {
     let heartbeat = RemotingCommand::request(request_code::HEART_BEAT).with_body(heartbeat);
     let joined = client.invoke(&address, heartbeat, CALL_LIMIT).await;
     assert_eq!(joined.unwrap().code, response_code::SUCCESS);
-    until("the new leader asks", async || !requests.lock().is_empty()).await;
+    eventually("the new leader asks", async || !requests.lock().is_empty()).await;
     let request = requests.lock()[0].clone();
     assert_eq!(request.code, request_code::CHECK_TRANSACTION_STATE);
     assert_eq!(request.ext("msgId"), Some("Uopen"));

@@ -17,27 +17,20 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use harness::env_number;
 use world::{SimConfig, Simulation};
 
 /// Number of random histories in a normal run.
 const SEEDS: u64 = 1000;
 
-fn number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-    )
-}
-
 #[test]
 fn whatever_happens_no_acknowledged_record_is_lost_and_the_group_comes_back() {
-    if let Some(seed) = number("DLEDGER_SIM_SEED") {
+    if let Some(seed) = env_number("DLEDGER_SIM_SEED") {
         Simulation::new(SimConfig::of(seed), true).run();
         return;
     }
-    let seeds = number("DLEDGER_SIM_SEEDS").unwrap_or(SEEDS);
-    let from = number("DLEDGER_SIM_FROM").unwrap_or(0);
+    let seeds = env_number("DLEDGER_SIM_SEEDS").unwrap_or(SEEDS);
+    let from = env_number("DLEDGER_SIM_FROM").unwrap_or(0);
     let next = AtomicU64::new(from);
     let failed = Mutex::new(Vec::new());
     let told = Mutex::new(world::SimStats::default());

@@ -82,7 +82,7 @@ pub(crate) struct SimConfig {
 impl SimConfig {
     pub(crate) fn quiet(voters: u64, sync: bool) -> Self {
         Self {
-            seed: crate::number(CASES).unwrap_or(1),
+            seed: harness::env_number(CASES).unwrap_or(1),
             voters,
             sync: vec![sync; 8],
             loss: 0,
@@ -301,7 +301,7 @@ impl Simulation {
             taken: BTreeSet::new(),
             agreed: CommittedChanges::default(),
             next_id: 0,
-            loud: loud || crate::number(CASES).is_some(),
+            loud: loud || harness::env_number(CASES).is_some(),
             healed: false,
             resting: false,
             count: SimStats::default(),

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use config::key::Redacted;
+use harness::{eventually, send_request, small_config, start_broker};
 use protocol::{RemotingCommand, request_code as code, response_code};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 
-use crate::support::{TestClient, message, metric, small, start, until};
+use crate::support::{TestClient, metric};
 
 pub(crate) const ACCOUNTS: &str = "accounts:\n- accessKey: somebody\n  secretKey: secret-1\n  topicPerms: [own=PUB|SUB]\n- accessKey: administrator\n  secretKey: secret-2\n  admin: true\n";
 
@@ -50,14 +51,14 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     let file = directory.path().join("plain_acl.yml");
     fs::write(&file, ACCOUNTS).unwrap();
     let credentials = r#"{"accessKey":"administrator","secretKey":"secret-2"}"#;
-    let broker = start(BrokerConfig {
+    let broker = start_broker(BrokerConfig {
         acl_enable: true,
         acl_config_path: directory.path().to_string_lossy().into_owned(),
         inner_client_authentication_credentials: Redacted(credentials.to_owned()),
-        ..small(&directory.path().join("store"))
+        ..small_config(&directory.path().join("store"))
     })
     .await;
-    let send = |topic: &str| message(topic, 0, 1, "", b"body");
+    let send = |topic: &str| send_request(topic, 0, 1, "", b"body");
     let somebody = client(&broker, "somebody", "secret-1");
     let administrator = client(&broker, "administrator", "secret-2");
     let said = refusal(&TestClient::of(&broker), send("own")).await;
@@ -93,14 +94,17 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     // People edit the file.
     fs::write(&file, "accounts:\n- {accessKey: newcomer, secr").unwrap();
     let acl = broker.state.node.acl.as_ref().unwrap();
-    until("the broken file is noticed", || acl.is_outdated()).await;
+    eventually("the broken file is noticed", async || acl.is_outdated()).await;
     assert_eq!(
         refusal(&newcomer, send("new")).await,
         "",
         "the last good state stays"
     );
     fs::write(&file, ACCOUNTS.replace("own=", "mine=")).unwrap();
-    until("the new file is in force", || acl.accounts().len() == 2).await;
+    eventually("the new file is in force", async || {
+        acl.accounts().len() == 2
+    })
+    .await;
     let said = refusal(&somebody, send("own")).await;
     assert!(said.ends_with("PUB on the topic own"), "{said}");
     assert!(refusal(&newcomer, send("new")).await.contains("newcomer"));

@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use config::broker::BrokerRole;
+use harness::{
+    AdjustableClock, RecordingClient, eventually, name_server_config, pull_request, request,
+    send_request, small_config,
+};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::Clock;
 
-use crate::admin::support::{AdjustableClock, RecordingClient, producer, request};
+use crate::admin::support::producer;
 use crate::ha::support::{level, same_log};
-use crate::support::{message, pull, small, until};
 
 const HOUR_MS: i64 = 3_600_000;
 const COMMIT: &str = "8";
@@ -30,13 +33,9 @@ impl ActingMasterCluster {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let names = NameServer::start(NamesrvConfig {
-            bind_address: "127.0.0.1".to_owned(),
-            listen_port: 0,
-            http_port: 0,
-            kv_config_path: dir.path().join("kvConfig.json"),
             support_acting_master: true,
             notify_min_broker_id_changed: true,
-            ..NamesrvConfig::default()
+            ..name_server_config(dir.path())
         });
         Self {
             names: names.await.unwrap(),
@@ -66,14 +65,14 @@ impl ActingMasterCluster {
             broker_not_active_timeout_millis: 1_000,
             slave_sync_interval_ms: 20,
             transaction_time_out: HOUR_MS,
-            ..small(&directory)
+            ..small_config(&directory)
         };
         change(&mut config);
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
         let broker = Broker::start_with_clock(BrokerSettings::new(config).unwrap(), clock);
         let broker = broker.await.unwrap();
         if id == 0 {
-            until("the master serves", || broker.state.node.is_master()).await;
+            eventually("the master serves", async || broker.state.node.is_master()).await;
             client(&broker).create_topic("T", 1).await;
         }
         broker
@@ -81,9 +80,9 @@ impl ActingMasterCluster {
 
     /// Waits until the slave has the log and all tables of its master.
     async fn copied(&self, master: &Broker, slave: &Broker) {
-        until("the slave has the log", || level(master, slave)).await;
+        eventually("the slave has the log", async || level(master, slave)).await;
         let copied = slave.state.copies.last_sync_ms();
-        until("the slave has the tables", || {
+        eventually("the slave has the tables", async || {
             slave.state.copies.last_sync_ms() > copied && slave.state.copies.is_master_reachable()
         })
         .await;
@@ -111,7 +110,7 @@ fn bodies(brokers: &[&Broker]) -> Vec<String> {
 
 async fn send(client: &RecordingClient, properties: &str, body: &str) -> RemotingCommand {
     let response = client
-        .send(message("T", 0, 1, properties, body.as_bytes()))
+        .send(send_request("T", 0, 1, properties, body.as_bytes()))
         .await;
     assert_eq!(
         response.code,
@@ -130,7 +129,7 @@ async fn prepare(
     body: &str,
 ) -> RemotingCommand {
     let properties = format!("UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}");
-    let half = message("T", 0, 1, &properties, body.as_bytes())
+    let half = send_request("T", 0, 1, &properties, body.as_bytes())
         .with_ext("f", "4")
         .with_ext("g", cluster.clock.now_ms().to_string());
     let response = client.send(half).await;
@@ -199,7 +198,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     assert!(!slave.state.acting.is_acting());
 
     master.shutdown().await;
-    until("the slave acts", || slave.state.acting.is_acting()).await;
+    eventually("the slave acts", async || slave.state.acting.is_acting()).await;
     let log = slave.state.store.written();
     let to_other = client(&other);
     to_other.heartbeat(&producer("p", "P")).await;
@@ -213,7 +212,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     let sent = [
         "level 0", "level 1", "level 2", "open", "timer 0", "timer 1", "timer 2",
     ];
-    until("the messages that are due", || {
+    eventually("the messages that are due", async || {
         other.state.store.max_offset("T", 0) >= 7
     })
     .await;
@@ -221,7 +220,9 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     assert_eq!(slave.state.store.written(), log, "a slave never writes");
 
     // Consumers read the rest of the queue from the slave.
-    let read = client(&slave).send(pull("G", "T", 0, 0, "*", 0)).await;
+    let read = client(&slave)
+        .send(pull_request("G", "T", 0, 0, "*", 0))
+        .await;
     assert_eq!(read.code, response_code::SUCCESS, "{:?}", read.remark);
     assert_eq!(RecordView::parse(&read.body).unwrap().body, b"committed");
 
@@ -230,7 +231,7 @@ async fn what_is_due_without_a_master_arrives_once_through_another_group() {
     // The producer's own response, which comes late, must not deliver the message again.
     decide(&client(&master), &open, COMMIT).await;
     cluster.clock.set_forward(Duration::from_hours(6));
-    until("the late messages", || {
+    eventually("the late messages", async || {
         master.state.store.max_offset("T", 0) >= 7
     })
     .await;
@@ -258,13 +259,16 @@ async fn without_remote_escape_messages_wait_for_the_master() {
     send(&client(&master), "DELAY\u{1}4\u{2}", "level").await;
     cluster.copied(&master, &slave).await;
     master.shutdown().await;
-    until("the slave knows of no master", || {
+    eventually("the slave knows of no master", async || {
         slave.state.node.role.current().master.address.is_none()
     })
     .await;
     cluster.clock.set_forward(Duration::from_mins(1));
     let master = cluster.start("a", 0, stays).await;
-    until("its message", || master.state.store.max_offset("T", 0) == 1).await;
+    eventually("its message", async || {
+        master.state.store.max_offset("T", 0) == 1
+    })
+    .await;
     assert_eq!(other.state.store.max_offset("T", 0), 0);
     for broker in [slave, master, other] {
         broker.shutdown().await;

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use harness::{TIMEOUT, TestBroker, send_request};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 use store::TimerProgress;
 
-use crate::admin::support::{TestCluster, property};
-use crate::support::{TIMEOUT, message};
+use crate::admin::support::property;
 
 #[tokio::test]
 async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
@@ -31,7 +31,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         "MAX_RECONSUME_TIMES",
         "__SHARDINGKEY",
     ];
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     for name in of_broker.into_iter().chain(of_clients) {
         let properties = format!("{name}\u{1}x\u{2}");
         let (_, offset) = rig.admin.produce("T", 0, "body", &properties).await;
@@ -39,7 +39,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
         let value = property(&RecordView::parse(&stored).unwrap(), name);
         assert_eq!(value.is_some(), of_clients.contains(&name), "{name}");
     }
-    let marker = message("T", 0, 1, "TIMER_DEL_UNIQKEY\u{1}x\u{2}", b"body");
+    let marker = send_request("T", 0, 1, "TIMER_DEL_UNIQKEY\u{1}x\u{2}", b"body");
     assert_eq!(
         rig.admin.send(marker).await.code,
         response_code::MESSAGE_ILLEGAL
@@ -49,7 +49,7 @@ async fn properties_of_the_broker_are_removed_and_those_of_clients_are_kept() {
 
 #[tokio::test]
 async fn internal_topics_take_no_messages_from_clients() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     for (code, topic) in [
         (request_code::SEND_MESSAGE_V2, "rmq_sys_REVIVE_LOG_other"),
         (
@@ -59,7 +59,7 @@ async fn internal_topics_take_no_messages_from_clients() {
     ] {
         let request = RemotingCommand {
             code,
-            ..message(topic, 0, 1, "", b"body")
+            ..send_request(topic, 0, 1, "", b"body")
         };
         assert_eq!(
             rig.admin.send(request).await.code,
@@ -72,7 +72,7 @@ async fn internal_topics_take_no_messages_from_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivery_progress_is_saved_although_the_newest_delivery_is_never_on_disk() {
-    let rig = TestCluster::start_with(|config| {
+    let rig = TestBroker::start_with(|config| {
         config.flush_delay_offset_interval = 100;
         // The log is synced only on request.
         config.flush_commit_log_least_pages = 1_000_000;

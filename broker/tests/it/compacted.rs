@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
+use harness::{RecordingClient, TestBroker, eventually, send_request, start_broker};
 use protocol::message::records;
 use protocol::{request_code as code, response_code};
 
-use crate::admin::support::{RecordingClient as Admin, TestCluster, property};
+use crate::admin::support::property;
 use crate::ha::support::{SEGMENT, level, master, points_at, same_log, slave};
-use crate::support::*;
 
 const TOPIC: &str = "state";
 
-async fn create(admin: &Admin) {
+async fn create(admin: &RecordingClient) {
     let fields = [
         ("topic", TOPIC),
         ("readQueueNums", "2"),
@@ -30,7 +30,7 @@ fn key(key: &str) -> String {
 }
 
 /// What a reader knows that reads a queue from its start.
-async fn state(admin: &Admin, broker: &Broker, queue: i32) -> BTreeMap<String, String> {
+async fn state(admin: &RecordingClient, broker: &Broker, queue: i32) -> BTreeMap<String, String> {
     let store = &broker.state.store;
     let (mut next, mut state) = (store.min_offset(TOPIC, queue), BTreeMap::new());
     while next < store.max_offset(TOPIC, queue) {
@@ -52,14 +52,14 @@ async fn deleted_below(broker: &Arc<Broker>, position: u64) {
         .state
         .update_config(|config| config.file_reserved_time = 0);
     let store = &broker.state.store;
-    until("the files to go", || {
+    eventually("the files to go", async || {
         store.delete_expired_now();
         store.min_phy_offset() >= position
     })
     .await;
 }
 
-async fn fill(admin: &Admin, files: u64) {
+async fn fill(admin: &RecordingClient, files: u64) {
     let body = "x".repeat(SEGMENT as usize / 4);
     for _ in 0..files * 4 {
         admin.produce("other", 0, &body, "").await;
@@ -73,11 +73,14 @@ fn small_files(config: &mut BrokerConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newest_message_of_each_key_outlives_its_file() {
-    let rig = TestCluster::start_with(small_files).await;
+    let rig = TestBroker::start_with(small_files).await;
     create(&rig.admin).await;
     rig.admin.create_group("G").await;
     for properties in ["", "KEYS\u{1}  \u{2}", "TAGS\u{1}a\u{2}"] {
-        let response = rig.admin.send(message(TOPIC, 0, 2, properties, b"x")).await;
+        let response = rig
+            .admin
+            .send(send_request(TOPIC, 0, 2, properties, b"x"))
+            .await;
         let remark = Some("Required message key is missing");
         assert_eq!((response.code, response.remark.as_deref()), (13, remark));
     }
@@ -114,7 +117,11 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
     assert_eq!(records(&found.body).count(), 1, "copies are found by key");
 
     // The same again after a restart, with some values that changed.
-    let rig = TestCluster::start_in(rig.stop().await, small_files).await;
+    let rig = TestBroker::builder()
+        .directory(rig.stop().await)
+        .config(small_files)
+        .start()
+        .await;
     for n in 0..20 {
         let name = format!("order {n}");
         rig.admin.produce(TOPIC, 1, "changed", &key(&name)).await;
@@ -137,10 +144,10 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
         clean_resource_interval: 10,
         ..config
     };
-    let first = start(quick(master(dir.path(), "ASYNC_MASTER"))).await;
-    let second = start(quick(slave(dir.path(), 1))).await;
+    let first = start_broker(quick(master(dir.path(), "ASYNC_MASTER"))).await;
+    let second = start_broker(quick(slave(dir.path(), 1))).await;
     points_at(&second, &first);
-    let admin = Admin::of(&first);
+    let admin = RecordingClient::of(&first);
     create(&admin).await;
     admin.create_group("G").await;
     let mut expected = BTreeMap::new();
@@ -151,7 +158,7 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     }
     let end = first.state.store.appended();
     fill(&admin, 3).await;
-    until("the slave to have everything", || {
+    eventually("the slave to have everything", async || {
         level(&first, &second) && second.state.metadata.topics.get(TOPIC).is_some()
     })
     .await;
@@ -168,7 +175,10 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     assert_eq!(second.state.store.appended(), written);
     deleted_below(&first, end).await;
     deleted_below(&second, end).await;
-    until("the slave to have the copies", || level(&first, &second)).await;
+    eventually("the slave to have the copies", async || {
+        level(&first, &second)
+    })
+    .await;
     same_log(&first, &second);
     assert_eq!(state(&admin, &first, 0).await, expected);
     first.shutdown().await;
@@ -178,14 +188,17 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
         broker_id: 0,
         ..slave(dir.path(), 1)
     };
-    let promoted = start(promoted).await;
-    assert_eq!(state(&Admin::of(&promoted), &promoted, 0).await, expected);
+    let promoted = start_broker(promoted).await;
+    assert_eq!(
+        state(&RecordingClient::of(&promoted), &promoted, 0).await,
+        expected
+    );
     promoted.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_topic_stays_one() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     create(&rig.admin).await;
     let fields = [
         ("topic", TOPIC),

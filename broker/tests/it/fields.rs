@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 use broker::processor::{SERVED_DIRECTLY, served};
+use harness::{send_request, small_config, start_broker};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use crate::support::{TestClient, message, small, start};
+use crate::support::TestClient;
 
 type HeaderFields = &'static [(&'static str, &'static str)];
 
@@ -361,7 +362,7 @@ fn bodies() -> Vec<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_with_a_bad_field_gets_a_documented_code() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     let known: BTreeSet<i32> = served().chain(SERVED_DIRECTLY).collect();
     let call = async |code: i32, fields: &[(&str, &str)], body: &[u8], what: &str| {
@@ -408,7 +409,9 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
     assert!(queues.map(i64::from).sum::<i64>() < 20_000);
     assert!(broker.state.metadata.groups.names().len() < 200);
     assert!(broker.state.clients.consumers.count() < 10);
-    let response = client.call(message("Still", 0, 4, "", b"serves")).await;
+    let response = client
+        .call(send_request("Still", 0, 4, "", b"serves"))
+        .await;
     assert_eq!(response.code, response_code::SUCCESS);
     broker.shutdown().await;
 }

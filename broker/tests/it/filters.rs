@@ -1,22 +1,21 @@
 //! SQL92 filters: where an expression is checked, and which messages its consumer gets.
 
-use std::time::{Duration, Instant};
-
+use harness::{TIMEOUT, eventually, pull_request, send_request, small_config, start_broker};
 use protocol::body::{ConsumeType, ConsumerData, HeartbeatData, MessageModel, SubscriptionData};
 use protocol::json::QueueKeyStyle;
 use protocol::message::records;
 use protocol::{RemotingCommand, json, request_code, response_code};
 
-use crate::support::{TestClient, message, pull, small, start, until};
+use crate::support::TestClient;
 
 fn sql(offset: i64, expression: &str, suspend_ms: u64) -> RemotingCommand {
-    pull("consumers", "orders", 0, offset, expression, suspend_ms)
+    pull_request("consumers", "orders", 0, offset, expression, suspend_ms)
         .with_ext("expressionType", "SQL92")
 }
 
 fn order(price: usize, body: &[u8]) -> RemotingCommand {
     let properties = format!("region\u{1}eu\u{2}price\u{1}{price}\u{2}");
-    message("orders", 0, 4, &properties, body)
+    send_request("orders", 0, 4, &properties, body)
 }
 
 fn prices(response: &RemotingCommand) -> Vec<String> {
@@ -43,7 +42,7 @@ fn subscription(expression: &str) -> SubscriptionData {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbeat() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     client.call(order(5, b"one")).await;
     let check = async |expression: &str| {
@@ -114,9 +113,9 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
 /// A push consumer commits what its filter skipped when a pull brings nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
-    const LONG_MS: u64 = 120_000;
+    const LONG_MS: u64 = 10 * TIMEOUT.as_millis() as u64;
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     for price in [7, 1, 2, 3] {
         client.call(order(price, b"-")).await;
@@ -137,10 +136,8 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     client.call(heartbeat.with_body(body)).await;
     let found = client.call(sql(0, "price = 7", LONG_MS)).await;
     assert_eq!((prices(&found), next(&found)), (vec!["7".to_owned()], 4));
-    // This is answered long before the time that the pull may wait.
-    let begun = Instant::now();
+    // The call would time out if the broker held the pull for as long as it may.
     let nothing = client.call(sql(4, "price = 7", LONG_MS)).await;
-    assert!(begun.elapsed() < Duration::from_millis(LONG_MS));
     assert_eq!(nothing.code, response_code::PULL_NOT_FOUND);
     assert_eq!(next(&nothing), 4);
     broker.shutdown().await;
@@ -149,12 +146,12 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let (client, producer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer.call(order(1, b"-")).await;
     let waiting = client.call(sql(1, "price BETWEEN 5 AND 6 AND region = 'eu'", 60_000));
     let sends = async {
-        until("the pull waits", || broker.state.held.len() == 1).await;
+        eventually("the pull waits", async || broker.state.held.len() == 1).await;
         for price in [2, 3, 4] {
             producer.call(order(price, b"-")).await;
         }
@@ -166,7 +163,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
     // At the end of its time it has passed what it did not want.
     let waiting = client.call(sql(5, "price > 9", 500));
     let sends = async {
-        until("the pull waits", || broker.state.held.len() == 1).await;
+        eventually("the pull waits", async || broker.state.held.len() == 1).await;
         producer.call(order(6, b"-")).await;
     };
     let (response, ()) = tokio::join!(waiting, sends);
@@ -178,7 +175,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_its_expression_wants() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     const MESSAGES: usize = 12_000;
     for number in 0..MESSAGES {
@@ -192,7 +189,10 @@ async fn a_pull_through_many_unwanted_messages_goes_on_and_misses_none() {
         }
     }
     let queue = broker.state.store.find_queue("orders", 0).unwrap();
-    until("all are stored", || queue.max_offset() == MESSAGES as i64).await;
+    eventually("all are stored", async || {
+        queue.max_offset() == MESSAGES as i64
+    })
+    .await;
     let (mut found, mut offset, mut pulls) = (Vec::new(), 0, 0);
     while offset < MESSAGES as i64 {
         let expression = "price IN ('3', '2500', '7001', '11999') OR price = 7000.0";

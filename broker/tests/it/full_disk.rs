@@ -3,29 +3,37 @@
 use std::sync::Arc;
 
 use config::broker::BrokerRole;
+use harness::{TestBroker, eventually, name_server, send_request};
 use protocol::{request_code, response_code};
 
-use crate::admin::support::TestCluster;
 use crate::filling_disk::FillingDisk;
 use crate::pops::{acknowledge, bodies, pop};
-use crate::support::{message, name_server, until};
 
-async fn fill_a_file(rig: &TestCluster) {
+async fn fill_a_file(rig: &TestBroker) {
     for _ in 0..12 {
         rig.admin.produce("T", 0, &"x".repeat(100_000), "").await;
     }
 }
 
-async fn until_producers_are_refused(rig: &TestCluster) {
-    until("a full disk", || rig.broker.state.store.writable().is_err()).await;
-    let response = rig.admin.send(message("T", 0, 1, "", b"refused")).await;
+async fn until_producers_are_refused(rig: &TestBroker) {
+    eventually("a full disk", async || {
+        rig.broker.state.store.writable().is_err()
+    })
+    .await;
+    let response = rig
+        .admin
+        .send(send_request("T", 0, 1, "", b"refused"))
+        .await;
     assert_eq!(response.code, response_code::SERVICE_NOT_AVAILABLE);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
     let disk = Arc::new(FillingDisk::default());
-    let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |_| {}).await;
+    let rig = TestBroker::builder()
+        .disk(Arc::clone(&disk) as _)
+        .start()
+        .await;
     for body in ["a", "b"] {
         rig.admin.produce("T", 0, body, "").await;
     }
@@ -62,15 +70,18 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
     let names = name_server(directory.path()).await;
     let disk = Arc::new(FillingDisk::default());
     let start = async |id, role| {
-        let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |config| {
-            config.broker_id = id;
-            config.broker_role = role;
-            config.namesrv_addr = names.address().to_string();
-            config.clean_resource_interval = 100;
-            config.clean_file_forcibly_enable = false;
-        })
-        .await;
-        until("readiness", || rig.broker.ready().is_ok()).await;
+        let rig = TestBroker::builder()
+            .disk(Arc::clone(&disk) as _)
+            .config(|config| {
+                config.broker_id = id;
+                config.broker_role = role;
+                config.namesrv_addr = names.address().to_string();
+                config.clean_resource_interval = 100;
+                config.clean_file_forcibly_enable = false;
+            })
+            .start()
+            .await;
+        eventually("readiness", async || rig.broker.ready().is_ok()).await;
         rig
     };
     let master = start(0, BrokerRole::AsyncMaster).await;
@@ -81,26 +92,29 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
         .await;
     fill_a_file(&master).await;
     let states = [&master.broker.state, &slave.broker.state];
-    until("replication", || {
+    eventually("replication", async || {
         states[1].store.written() == states[0].store.written()
     })
     .await;
     disk.fill(97);
     until_producers_are_refused(&master).await;
-    until("the slave's disk", || states[1].store.writable().is_err()).await;
+    eventually("the slave's disk", async || {
+        states[1].store.writable().is_err()
+    })
+    .await;
     for state in states {
         state.update_config(|config| config.clean_file_forcibly_enable = true);
-        until("the first file is deleted", || {
+        eventually("the first file is deleted", async || {
             state.store.min_phy_offset() > 0
         })
         .await;
-        until("the message still waits", || {
+        eventually("the message still waits", async || {
             state.timers.undelivered() == Some(1)
         })
         .await;
     }
     disk.fill(50);
-    until("room", || states[0].store.writable().is_ok()).await;
+    eventually("room", async || states[0].store.writable().is_ok()).await;
     master.admin.produce("T", 0, "accepted", "").await;
     slave.stop().await;
     master.stop().await;
@@ -109,11 +123,14 @@ async fn a_timer_message_pins_no_file_on_the_full_disks_of_master_and_slave() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     let disk = Arc::new(FillingDisk::default());
-    let rig = TestCluster::start_on_disk(Arc::clone(&disk) as _, |config| {
-        config.clean_file_forcibly_enable = false;
-        config.message_delay_level = "1s 1s".to_owned();
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .disk(Arc::clone(&disk) as _)
+        .config(|config| {
+            config.clean_file_forcibly_enable = false;
+            config.message_delay_level = "1s 1s".to_owned();
+        })
+        .start()
+        .await;
     let state = &rig.broker.state;
     // A first delivery shows that the thread has started.
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
@@ -125,7 +142,7 @@ async fn the_end_of_the_reserve_is_for_deliveries_that_free_the_oldest_file() {
     let due = state.node.clock.now_ms() + 1_000;
     disk.fill(97);
     until_producers_are_refused(&rig).await;
-    until("both are due", || state.node.clock.now_ms() > due).await;
+    eventually("both are due", async || state.node.clock.now_ms() > due).await;
     // Level 1 is tried before level 2.
     state
         .schedule

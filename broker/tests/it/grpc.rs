@@ -10,6 +10,9 @@ use ::grpc::message::*;
 use admin::{AdminClient, EXTERNAL_ADDRESSES};
 use broker::BrokerConfig;
 use futures::channel::mpsc;
+use harness::{
+    AdjustableClock, TestBroker, eventually, free_port, name_server, small_config, start_broker,
+};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::http;
@@ -23,8 +26,6 @@ use tonic::client::{Grpc, GrpcService};
 use tonic_prost::ProstCodec;
 
 use crate::accounts;
-use crate::admin::support::{AdjustableClock, TestCluster};
-use crate::support::{TIMEOUT, name_server, small, start, until};
 
 #[derive(Clone)]
 struct Http2Channel(SendRequest<Body>);
@@ -212,14 +213,17 @@ fn producer(topic: &str) -> Settings {
     }
 }
 
-async fn rig(clock: &Arc<AdjustableClock>) -> (TestCluster, u16) {
+async fn rig(clock: &Arc<AdjustableClock>) -> (TestBroker, u16) {
     let port = free_port();
-    let rig = TestCluster::start_with_clock(Arc::clone(clock), |config| {
-        config.grpc_server_port = port;
-        config.transaction_check_interval = 100;
-        config.transaction_time_out = 0;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(clock))
+        .config(|config| {
+            config.grpc_server_port = port;
+            config.transaction_check_interval = 100;
+            config.transaction_time_out = 0;
+        })
+        .start()
+        .await;
     for (topic, kind, queues) in [
         ("T", "NORMAL", "2"),
         ("F", "FIFO", "2"),
@@ -348,7 +352,7 @@ async fn a_message_goes_from_a_producer_to_a_consumer_until_it_is_acknowledged()
 
     let end = NotifyClientTerminationRequest::default();
     let _: NotifyClientTerminationResponse = consumer.call("NotifyClientTermination", end).await;
-    until("the consumer is gone", || {
+    eventually("the consumer is gone", async || {
         rig.broker.state.clients.consumers.group("G").is_none()
     })
     .await;
@@ -515,7 +519,7 @@ async fn a_push_consumer_keeps_a_message_for_as_long_as_it_handles_it() {
     for _ in 0..2 {
         let before = due();
         clock.set_forward(Duration::from_secs(45));
-        until("the lease is renewed", || due() > before).await;
+        eventually("the lease is renewed", async || due() > before).await;
     }
     assert_eq!(client.acknowledge("G", "T", &got[0]).await, code::OK);
     rig.stop().await;
@@ -533,14 +537,14 @@ async fn check_accounts(of_users: bool) {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("plain_acl.yml"), accounts::ACCOUNTS).unwrap();
     let port = free_port();
-    let broker = start(BrokerConfig {
+    let broker = start_broker(BrokerConfig {
         acl_enable: true,
         authentication_enabled: of_users,
         authorization_enabled: of_users,
         migrate_auth_from_v1_enabled: of_users,
         acl_config_path: directory.path().to_string_lossy().into_owned(),
         grpc_server_port: port,
-        ..small(&directory.path().join("store"))
+        ..small_config(&directory.path().join("store"))
     })
     .await;
     let administrator = accounts::client(&broker, "administrator", "secret-2");
@@ -595,11 +599,6 @@ async fn check_accounts(of_users: bool) {
     broker.shutdown().await;
 }
 
-fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
-}
-
 /// The endpoints of a topic's brokers, without the queues.
 async fn endpoints(client: &GrpcTestClient, topic: &str) -> Result<Vec<String>, i32> {
     let request = QueryRouteRequest {
@@ -628,12 +627,12 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let (inside, outside) = (free_port(), free_port());
-    let broker = start(BrokerConfig {
+    let broker = start_broker(BrokerConfig {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
         grpc_server_port: inside,
         external_grpc_server_port: outside,
-        ..small(&directory.path().join("store"))
+        ..small_config(&directory.path().join("store"))
     })
     .await;
     let address = broker.state.node.address().to_owned();
@@ -648,11 +647,11 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
         write_queue_nums: 1,
         ..TopicConfig::default()
     };
-    let other = start(BrokerConfig {
+    let other = start_broker(BrokerConfig {
         namesrv_addr: names.address().to_string(),
         broker_ip1: "127.0.0.1".to_owned(),
         broker_name: "other".to_owned(),
-        ..small(&directory.path().join("other"))
+        ..small_config(&directory.path().join("other"))
     })
     .await;
     for broker in [&address, other.state.node.address()] {
@@ -667,11 +666,10 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
     let own = format!("127.0.0.1:{inside}");
     let put = admin.put_kv(EXTERNAL_ADDRESSES, &own, "mq.example.org:30005");
     put.await.unwrap();
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while endpoints(&from_outside, "T").await != Ok(vec!["mq.example.org:30005".to_owned()]) {
-        assert!(std::time::Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the external address", async || {
+        endpoints(&from_outside, "T").await == Ok(vec!["mq.example.org:30005".to_owned()])
+    })
+    .await;
     let found = endpoints(&from_inside, "T").await.unwrap();
     assert!(found.contains(&own) && found.len() == 2, "{found:?}");
     for broker in [broker, other] {
@@ -681,7 +679,7 @@ async fn clients_outside_and_inside_get_the_addresses_that_they_reach() {
 }
 
 /// Creates the ordered group `G`, which retries once, and puts two messages into queue 1 of `F`.
-async fn ordered_backlog(rig: &TestCluster) -> ReceiveMessageRequest {
+async fn ordered_backlog(rig: &TestBroker) -> ReceiveMessageRequest {
     let group = r#"{"groupName":"G","consumeMessageOrderly":true,"retryMaxTimes":1}"#;
     rig.admin
         .with_body(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, group)
@@ -726,7 +724,7 @@ async fn an_ordered_message_becomes_a_dead_letter_after_its_last_attempt() {
     let dead = client.receive(poll("inspectors", "%DLQ%G")).await.unwrap();
     assert_eq!((dead.len(), &*dead[0].body), (1, &b"first"[..]));
     let offsets = &rig.broker.state.metadata.offsets;
-    until("the offset passes the dead letter", || {
+    eventually("the offset passes the dead letter", async || {
         offsets.query("G", "F", 1) == Some(1)
     })
     .await;

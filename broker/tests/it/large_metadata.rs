@@ -8,11 +8,12 @@ use std::path::Path;
 use admin::AdminClient;
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
+use harness::{TIMEOUT, eventually, name_server, small_config, start_broker};
 use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
 use protocol::{RemotingCommand, json, request_code};
 use remoting::RemotingClient;
 
-use crate::support::{TIMEOUT, TestClient, name_server, small, start, until};
+use crate::support::TestClient;
 
 /// In JSON these are more than one frame of a registration, and more than two pages of a list.
 const MANY: usize = 12_001;
@@ -39,7 +40,7 @@ fn in_cluster(store: &Path, name_server: &str) -> BrokerConfig {
         broker_ip1: "127.0.0.1".to_owned(),
         namesrv_addr: name_server.to_owned(),
         namesrv_resolve_interval_ms: 100,
-        ..small(store)
+        ..small_config(store)
     }
 }
 
@@ -48,8 +49,8 @@ async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
     let dir = tempfile::tempdir().unwrap();
     with_topics(dir.path(), MANY);
     let server = name_server(dir.path()).await;
-    let broker = start(in_cluster(dir.path(), &server.address().to_string())).await;
-    until("registered", || {
+    let broker = start_broker(in_cluster(dir.path(), &server.address().to_string())).await;
+    eventually("registered", async || {
         broker.state.node.registrar.state().ever_registered()
     })
     .await;
@@ -82,7 +83,7 @@ async fn a_table_that_no_frame_holds_is_registered_and_stays_so() {
         .node
         .registrar
         .topics_changed(vec!["made-later".to_owned()]);
-    until("told", || broker.state.node.registrar.is_up_to_date()).await;
+    eventually("told", async || broker.state.node.registrar.is_up_to_date()).await;
     assert_eq!(perm(admin.topic_route(&name(7)).await.unwrap()), Some(4));
     broker.shutdown().await;
     server.shutdown().await;
@@ -118,7 +119,7 @@ async fn as_java_reads(
 async fn java_sees_the_last_topic_and_group_too() {
     let dir = tempfile::tempdir().unwrap();
     let own = {
-        let broker = start(small(&dir.path().join("empty"))).await;
+        let broker = start_broker(small_config(&dir.path().join("empty"))).await;
         let own = (
             broker.state.metadata.topics.table().len(),
             broker.state.metadata.groups.wrapper(),
@@ -138,7 +139,7 @@ async fn java_sees_the_last_topic_and_group_too() {
         groups.to_string(),
     )
     .unwrap();
-    let broker = start(small(&store)).await;
+    let broker = start_broker(small_config(&store)).await;
     let client = TestClient::of(&broker);
     for (code, fields, table) in [
         (
@@ -162,7 +163,7 @@ async fn java_sees_the_last_topic_and_group_too() {
 async fn a_slave_copies_tables_that_no_frame_holds() {
     let dir = tempfile::tempdir().unwrap();
     with_topics(&dir.path().join("a"), MANY);
-    let master = start(small(&dir.path().join("a"))).await;
+    let master = start_broker(small_config(&dir.path().join("a"))).await;
     for n in 0..MANY {
         // The offsets need more than one answer of request 43.
         for queue in 0..24 {
@@ -173,17 +174,17 @@ async fn a_slave_copies_tables_that_no_frame_holds() {
                 .commit("readers", &name(n), queue, 1_234_567_890_123);
         }
     }
-    let slave = start(BrokerConfig {
+    let slave = start_broker(BrokerConfig {
         broker_role: BrokerRole::Slave,
         broker_id: 1,
         slave_sync_interval_ms: 100,
-        ..small(&dir.path().join("b"))
+        ..small_config(&dir.path().join("b"))
     })
     .await;
     slave.state.node.role.update(|role| {
         role.master.address = Some(master.state.node.listen_address().to_string());
     });
-    until("copied", || slave.state.copies.last_sync_ms() > 0).await;
+    eventually("copied", async || slave.state.copies.last_sync_ms() > 0).await;
     assert_eq!(
         slave.state.metadata.topics.table().version(),
         master.state.metadata.topics.table().version()

@@ -1,12 +1,12 @@
 //! Light queues (`%LMQ%…`): a message is in its own queue and in those that it names.
 
 use broker::BrokerConfig;
+use harness::{RecordingClient, TestBroker, eventually, pull_request, send_request, start_broker};
 use protocol::message::records;
 use protocol::{json, request_code as code};
 
-use crate::admin::support::{RecordingClient as Admin, TestCluster, property};
+use crate::admin::support::property;
 use crate::ha::support::{level, master, points_at, same_queues, slave};
-use crate::support::*;
 
 const ALL: &str = "%LMQ%mqtt%all";
 const ODD: &str = "%LMQ%mqtt%odd";
@@ -23,7 +23,7 @@ fn named(names: &[&str]) -> String {
     format!("INNER_MULTI_DISPATCH\u{1}{}\u{2}", names.join(","))
 }
 
-async fn fill(admin: &Admin, messages: usize) {
+async fn fill(admin: &RecordingClient, messages: usize) {
     for n in 0..messages {
         let names = if n % 2 == 0 {
             vec![ALL]
@@ -35,7 +35,7 @@ async fn fill(admin: &Admin, messages: usize) {
 }
 
 /// Bodies of a light queue, with the offsets that the messages say.
-async fn content(admin: &Admin, topic: &str) -> Vec<(String, String)> {
+async fn content(admin: &RecordingClient, topic: &str) -> Vec<(String, String)> {
     let mut content = Vec::new();
     loop {
         let next = i64::try_from(content.len()).unwrap();
@@ -61,12 +61,12 @@ fn odd(messages: usize) -> Vec<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queues() {
-    let rig = TestCluster::start_with(light).await;
+    let rig = TestBroker::start_with(light).await;
     rig.admin.create_topic("T", 1).await;
     fill(&rig.admin, 25).await;
     assert_eq!(content(&rig.admin, ODD).await, odd(25));
     assert_eq!(content(&rig.admin, ALL).await.len(), 25);
-    let offset = async |admin: &Admin, request, topic| {
+    let offset = async |admin: &RecordingClient, request, topic| {
         let fields = [("topic", topic), ("queueId", "0")];
         let response = admin.ok(request, &fields).await;
         response.ext("offset").unwrap().to_owned()
@@ -78,11 +78,12 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     // A message wakes the polls of each queue that it names.
     let (odd_client, all_client) = (rig.client(), rig.client());
     let polls = [(&odd_client, ODD, 12), (&all_client, ALL, 25)];
-    let [first, second] = polls
-        .map(|(client, topic, next)| client.send(pull("%LMQ%reader", topic, 0, next, "*", 20_000)));
+    let [first, second] = polls.map(|(client, topic, next)| {
+        client.send(pull_request("%LMQ%reader", topic, 0, next, "*", 20_000))
+    });
     let held = &rig.broker.state.held;
     let send = async {
-        until("both polls to wait", || held.len() == 2).await;
+        eventually("both polls to wait", async || held.len() == 2).await;
         rig.admin.produce("T", 0, "25", &named(&[ODD, ALL])).await;
     };
     let (first, second, ()) = tokio::join!(first, second, send);
@@ -103,7 +104,11 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
 
     let directory = rig.stop().await;
     std::fs::remove_dir_all(directory.path().join("store/consumequeue").join(ODD)).unwrap();
-    let rig = TestCluster::start_in(directory, light).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(light)
+        .start()
+        .await;
     let found = content(&rig.admin, ODD).await;
     assert_eq!((found.len(), found.last()), (14, Some(&expected)));
     rig.admin.produce("T", 0, "next", &named(&[ODD])).await;
@@ -113,11 +118,11 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
-    let rig = TestCluster::start_with(light).await;
+    let rig = TestBroker::start_with(light).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     fill(&rig.admin, 9).await;
-    let commit = async |admin: &Admin, group, topic, offset| {
+    let commit = async |admin: &RecordingClient, group, topic, offset| {
         let fields = [
             ("consumerGroup", group),
             ("topic", topic),
@@ -135,18 +140,25 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
     let file = json::parse(&text).unwrap();
     assert_eq!(file["lmqOffsetTable"]["%LMQ%mqtt%odd@%LMQ%reader"], 3);
     assert_eq!(file["offsetTable"]["T@G"]["0"], 5);
-    let committed = async |admin: &Admin, group, topic| {
+    let committed = async |admin: &RecordingClient, group, topic| {
         let fields = [("consumerGroup", group), ("topic", topic), ("queueId", "0")];
         let response = admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
         response.ext("offset").unwrap().to_owned()
     };
-    let rig = TestCluster::start_in(directory, light).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(light)
+        .start()
+        .await;
     assert_eq!(committed(&rig.admin, "%LMQ%reader", ODD).await, "3");
     let offsets = &rig.broker.state.metadata.offsets;
     for group in [DEVICE, "G"] {
         assert_eq!(offsets.query(group, DEVICE_QUEUE, 0), Some(0), "{group}");
     }
-    let rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
+    let rig = TestBroker::builder()
+        .directory(rig.stop().await)
+        .start()
+        .await;
     assert_eq!(committed(&rig.admin, "G", "T").await, "5");
     // Without the keys, a name has no meaning.
     assert_ne!(rig.admin.pull("G", ODD, 0, 0).await.code, 0);
@@ -155,14 +167,14 @@ async fn offsets_are_kept_as_upstream_does_and_stay_when_the_key_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_names_too_many_new_queues_is_refused() {
-    let rig = TestCluster::start_with(|config| {
+    let rig = TestBroker::start_with(|config| {
         light(config);
         config.max_lmq_consume_queue_num = 2;
     })
     .await;
     rig.admin.create_topic("T", 1).await;
     fill(&rig.admin, 4).await;
-    let further = message("T", 0, 1, &named(&[ODD, "%LMQ%third"]), b"x");
+    let further = send_request("T", 0, 1, &named(&[ODD, "%LMQ%third"]), b"x");
     let response = rig.admin.send(further).await;
     assert_eq!(response.code, 1, "{:?}", response.remark);
     assert_eq!(rig.broker.state.store.max_offset("T", 0), 4);
@@ -179,11 +191,14 @@ async fn a_slave_has_the_same_light_queues() {
         light(&mut config);
         config
     };
-    let master = start(with(master(dir.path(), "ASYNC_MASTER"))).await;
-    let slave = start(with(slave(dir.path(), 1))).await;
+    let master = start_broker(with(master(dir.path(), "ASYNC_MASTER"))).await;
+    let slave = start_broker(with(slave(dir.path(), 1))).await;
     points_at(&slave, &master);
-    fill(&Admin::of(&master), 30).await;
-    until("the slave to have everything", || level(&master, &slave)).await;
+    fill(&RecordingClient::of(&master), 30).await;
+    eventually("the slave to have everything", async || {
+        level(&master, &slave)
+    })
+    .await;
     same_queues(&master, &slave);
     assert_eq!(slave.state.store.max_offset(ODD, 0), 15);
     slave.shutdown().await;

@@ -3,32 +3,32 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
+use harness::{TIMEOUT, eventually, free_port, name_server, name_server_config, small_config};
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerData, HeartbeatData, ProducerData, SubscriptionData, TopicRouteData};
 use protocol::message::{self, BatchMessage, MessageId, RecordView};
 use protocol::{RemotingCommand, SerializeType, json, request_code, response_code};
 use remoting::RemotingClient;
 
-use crate::support::{self, TIMEOUT, TestClient, metric, name_server, small, until};
+use crate::support::{TestClient, metric};
 
 fn config(directory: &Path, name: &str, namesrv: Option<&NameServer>) -> BrokerConfig {
     BrokerConfig {
         broker_name: name.to_owned(),
         namesrv_addr: namesrv.map(|n| n.address().to_string()).unwrap_or_default(),
         mapped_file_size_commit_log: 4 << 20,
-        ..small(&directory.join(name))
+        ..small_config(&directory.join(name))
     }
 }
 
 /// Starts a broker, and waits for its registration if there is a name server.
 async fn start(config: BrokerConfig) -> Arc<Broker> {
     let registers = !config.namesrv_addr.is_empty();
-    let broker = support::start(config).await;
+    let broker = harness::start_broker(config).await;
     if registers {
-        until("registered", || broker.ready().is_ok()).await;
+        eventually("registered", async || broker.ready().is_ok()).await;
     }
     broker
 }
@@ -59,7 +59,7 @@ fn properties(pairs: &[(&str, &str)]) -> String {
 }
 
 fn send(topic: &str, properties: &str, body: &[u8]) -> RemotingCommand {
-    support::message(topic, 0, 4, properties, body)
+    harness::send_request(topic, 0, 4, properties, body)
 }
 
 fn pull(
@@ -69,7 +69,7 @@ fn pull(
     expression: &str,
     suspend_ms: u64,
 ) -> RemotingCommand {
-    support::pull("consumers", topic, queue, offset, expression, suspend_ms)
+    harness::pull_request("consumers", topic, queue, offset, expression, suspend_ms)
 }
 
 fn bodies(response: &RemotingCommand) -> Vec<String> {
@@ -201,7 +201,7 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
             .perm,
         6
     );
-    until("on the other master", || {
+    eventually("on the other master", async || {
         second.state.metadata.topics.get("Fresh").is_some()
     })
     .await;
@@ -209,26 +209,21 @@ async fn a_topic_that_a_send_creates_appears_on_every_master_at_once() {
     let route =
         RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC).with_ext("topic", "Fresh");
     let client = RemotingClient::default();
-    let mut brokers = Vec::new();
-    for _ in 0..1_000 {
+    let mut brokers = eventually("a route with both brokers", async || {
         let response = client
             .invoke(&names.address().to_string(), route.clone(), TIMEOUT)
             .await
             .unwrap();
-        if response.code == response_code::SUCCESS {
-            let data: TopicRouteData = json::from_slice(&response.body).unwrap();
-            brokers = data
-                .queue_datas
-                .iter()
-                .map(|q| (q.broker_name.clone(), q.write_queue_nums))
-                .collect();
-            brokers.sort();
-            if brokers.len() == 2 {
-                break;
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+        let data: TopicRouteData = json::from_slice(&response.body).ok()?;
+        let brokers: Vec<_> = data
+            .queue_datas
+            .iter()
+            .map(|q| (q.broker_name.clone(), q.write_queue_nums))
+            .collect();
+        (brokers.len() == 2).then_some(brokers)
+    })
+    .await;
+    brokers.sort();
     assert_eq!(
         brokers,
         [("broker-a".to_owned(), 4), ("broker-b".to_owned(), 4)]
@@ -248,7 +243,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
         let client = TestClient::of(&broker);
         async move { client.pull("T", 0, 1, "TagA || TagB", 30_000).await }
     });
-    until("waiting", || broker.state.held.len() == 1).await;
+    eventually("waiting", async || broker.state.held.len() == 1).await;
     client
         .send("T", &properties(&[("TAGS", "TagC")]), b"unwanted")
         .await;
@@ -276,9 +271,9 @@ async fn a_waiting_pull_is_woken_by_a_message_that_it_wants() {
                 .await
         }
     });
-    until("waiting again", || broker.state.held.len() == 1).await;
+    eventually("waiting again", async || broker.state.held.len() == 1).await;
     gone.client.disconnect(&gone.address);
-    until("a closed connection takes its pulls along", || {
+    eventually("a closed connection takes its pulls along", async || {
         broker.state.held.is_empty()
     })
     .await;
@@ -663,20 +658,17 @@ async fn a_name_server_that_comes_back_is_told_everything_again() {
         response_code::SUCCESS,
         "sends need no name server"
     );
-    until("not ready without a name server", || {
+    eventually("not ready without a name server", async || {
         broker.ready().is_err()
     })
     .await;
     let names = NameServer::start(NamesrvConfig {
-        bind_address: "127.0.0.1".to_owned(),
         listen_port: port,
-        http_port: 0,
-        kv_config_path: directory.path().join("kvConfig.json"),
-        ..NamesrvConfig::default()
+        ..name_server_config(directory.path())
     })
     .await
     .unwrap();
-    until("ready again", || broker.ready().is_ok()).await;
+    eventually("ready again", async || broker.ready().is_ok()).await;
     let route = RemotingCommand::request(request_code::GET_ROUTEINFO_BY_TOPIC)
         .with_ext("topic", "Meanwhile");
     let response = RemotingClient::default()
@@ -724,21 +716,11 @@ async fn what_keeps_a_broker_from_starting_is_one_clear_line() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fast_port_serves_everything_but_pulls() {
     let directory = tempfile::tempdir().unwrap();
-    // The broker needs two free ports with a distance of two.
-    let broker = loop {
-        let free = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
-        let config = BrokerConfig {
-            listen_port: free.max(1_024),
-            ..config(directory.path(), "b", None)
-        };
-        if let Ok(broker) = Broker::start(BrokerSettings::new(config).unwrap()).await {
-            break broker;
-        }
-    };
+    let broker = start(BrokerConfig {
+        listen_port: free_port(),
+        ..config(directory.path(), "b", None)
+    })
+    .await;
     let address = SocketAddr::new(
         broker.state.node.listen_address().ip(),
         broker.state.node.listen_address().port() - 2,
@@ -816,7 +798,10 @@ async fn ten_thousand_pulls_wait_and_each_is_answered_once() {
             });
         }
     }
-    until("all wait", || broker.state.held.len() == CONNECTIONS * EACH).await;
+    eventually("all wait", async || {
+        broker.state.held.len() == CONNECTIONS * EACH
+    })
+    .await;
     for queue in 0..4 {
         let sent = client
             .call(send("T", "", b"news").with_ext("e", queue.to_string()))
@@ -850,7 +835,7 @@ async fn probes_say_why_a_broker_is_not_ready() {
     let lost = Broker::start(BrokerSettings::new(lost).unwrap())
         .await
         .unwrap();
-    until("the reason is known", || {
+    eventually("the reason is known", async || {
         lost.ready()
             .unwrap_err()
             .starts_with("not registered with any name server: ")
@@ -969,7 +954,7 @@ async fn order_topics_follow_the_name_servers_table() {
     })
     .await;
     TestClient::of(&broker).send("Ordered", "", b"x").await;
-    until("the flag is set", || {
+    eventually("the flag is set", async || {
         broker
             .state
             .metadata
@@ -1062,21 +1047,13 @@ async fn get(port: u16, path: &str) -> String {
 async fn probes_and_metrics_are_served_over_http() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
-    let (broker, port) = loop {
-        let free = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
-        let config = BrokerConfig {
-            http_port: free,
-            ..config(directory.path(), "b", Some(&names))
-        };
-        if let Ok(broker) = Broker::start(BrokerSettings::new(config).unwrap()).await {
-            break (broker, free);
-        }
-    };
-    until("registered", || broker.ready().is_ok()).await;
+    let port = free_port();
+    let broker = start(BrokerConfig {
+        http_port: port,
+        ..config(directory.path(), "b", Some(&names))
+    })
+    .await;
+    eventually("registered", async || broker.ready().is_ok()).await;
     TestClient::of(&broker).send("T", "", b"x").await;
     for path in ["/livez", "/readyz", "/startupz"] {
         let response = get(port, path).await;
@@ -1093,7 +1070,7 @@ async fn probes_and_metrics_are_served_over_http() {
     }
     assert!(metrics.ends_with("\n# EOF\n"), "{metrics}");
     names.shutdown().await;
-    until("not ready", || broker.ready().is_err()).await;
+    eventually("not ready", async || broker.ready().is_err()).await;
     let response = get(port, "/readyz").await;
     assert!(
         response.starts_with("HTTP/1.1 503")

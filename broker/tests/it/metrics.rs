@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::{AdjustableClock, TestBroker, request};
 use protocol::request_code as code;
 
-use crate::admin::support::{AdjustableClock, TestCluster, producer, request};
+use crate::admin::support::producer;
 use crate::support::metric;
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -13,7 +14,10 @@ const HOUR: Duration = Duration::from_hours(1);
 #[tokio::test]
 async fn backlogs_are_counted_in_messages_and_in_time() {
     let clock = Arc::new(AdjustableClock::default());
-    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |_| {}).await;
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .start()
+        .await;
     rig.admin.create_topic("T", 2).await;
     for group in ["G", "idle", "pops"] {
         rig.admin.create_group(group).await;

@@ -8,14 +8,15 @@ use std::time::Duration;
 use broker::{BrokerConfig, BrokerSettings};
 use broker_core::metadata::topic::LEASE_TOPIC;
 use config::broker::BrokerRole;
+use harness::{
+    AdjustableClock, RecordingClient, TIMEOUT, TestBroker, eventually, name_server, request,
+    small_config, start_broker,
+};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
-use crate::admin::support::{
-    AdjustableClock, RecordingClient, TestCluster, consumer, property, request,
-};
-use crate::support::{TIMEOUT, name_server, small, start, until};
+use crate::admin::support::{consumer, property};
 
 const MINUTE: Duration = Duration::from_mins(1);
 /// A poll that ends only because of a message.
@@ -136,14 +137,14 @@ pub(crate) fn bodies(messages: &[PoppedMessage]) -> Vec<&str> {
     bodies
 }
 
-async fn committed(rig: &TestCluster, group: &str, queue: &str) -> String {
+async fn committed(rig: &TestBroker, group: &str, queue: &str) -> String {
     let fields = [("consumerGroup", group), ("topic", "T"), ("queueId", queue)];
     let response = rig.admin.ok(code::QUERY_CONSUMER_OFFSET, &fields).await;
     response.ext("offset").unwrap().to_owned()
 }
 
-async fn rig(clock: &Arc<AdjustableClock>) -> TestCluster {
-    let rig = TestCluster::start_with_clock(Arc::clone(clock), |_| {}).await;
+async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
+    let rig = TestBroker::builder().clock(Arc::clone(clock)).start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     rig
@@ -173,7 +174,10 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
     let poll = pop(&waiting, "G", "32", LONG);
     let later = async {
         let held = &rig.broker.state.held;
-        until("the poll waits", || held.waiting_pops("G", "T", -1) == 1).await;
+        eventually("the poll waits", async || {
+            held.waiting_pops("G", "T", -1) == 1
+        })
+        .await;
         clock.set_forward(MINUTE);
     };
     let (mut again, ()) = tokio::join!(poll, later);
@@ -189,7 +193,7 @@ async fn a_popped_message_comes_again_only_if_it_is_not_acknowledged() {
     for message in &first {
         acknowledge(&rig.admin, "G", message).await;
     }
-    until("the copies to be safe", || {
+    eventually("the copies to be safe", async || {
         rig.broker.state.leases.wake_reviver();
         let offsets = &rig.broker.state.metadata.offsets;
         offsets.query("G", "T", 0) == Some(3) && offsets.query("G", "T", 1) == Some(3)
@@ -208,7 +212,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     for body in ["0", "1"] {
         rig.admin.produce("T", 0, body, "").await;
     }
-    until("the delayed messages to be known", || {
+    eventually("the delayed messages to be known", async || {
         rig.broker.state.timers.undelivered().is_some()
             && rig.broker.state.half_messages.is_loaded()
     })
@@ -223,7 +227,7 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     assert_eq!(unread().await, one);
     // Now it is in the retry topic of this group and topic.
     clock.set_forward(MINUTE);
-    until("the copy to be safe", || {
+    eventually("the copy to be safe", async || {
         rig.broker.state.leases.wake_reviver();
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
     })
@@ -246,10 +250,10 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
         broker_id: id,
         broker_role: role,
         namesrv_addr: names.address().to_string(),
-        ..small(&directory.path().join(id.to_string()))
+        ..small_config(&directory.path().join(id.to_string()))
     };
-    let master = start(config(0, BrokerRole::AsyncMaster)).await;
-    let slave = start(config(1, BrokerRole::Slave)).await;
+    let master = start_broker(config(0, BrokerRole::AsyncMaster)).await;
+    let slave = start_broker(config(1, BrokerRole::Slave)).await;
     let (asked, other) = (RecordingClient::of(&master), RecordingClient::of(&slave));
     asked.create_topic("T", 1).await;
     asked.create_group("G").await;
@@ -278,7 +282,11 @@ async fn leases_survive_a_restart() {
     let first = pop(&rig.admin, "G", "3", LONG).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
     let directory = rig.stop().await;
-    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(Arc::clone(&clock))
+        .start()
+        .await;
     // The consumer goes on with what it has, and nobody gets it a second time.
     acknowledge(&rig.admin, "G", &first[1]).await;
     assert_eq!(bodies(&pop(&rig.admin, "G", "32", LONG).await), ["3"]);
@@ -351,7 +359,7 @@ async fn a_lease_gets_longer_or_ends_at_once_and_only_the_new_handle_counts() {
         "the old handle is void"
     );
     acknowledge(&rig.admin, "G", &longer).await;
-    until("both are done", || {
+    eventually("both are done", async || {
         rig.broker.state.metadata.offsets.query("G", "T", 0) == Some(2)
     })
     .await;
@@ -506,7 +514,11 @@ async fn a_reset_moves_a_group_that_pops_and_takes_its_leases() {
         .ok(code::INVOKE_BROKER_TO_RESET_OFFSET, &fields)
         .await;
     let directory = rig.stop().await;
-    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(Arc::clone(&clock))
+        .start()
+        .await;
     assert_eq!(pop(&rig.admin, "G", "32", LONG).await.len(), 4);
     rig.stop().await;
 }
@@ -570,7 +582,10 @@ async fn consumers_can_ask_before_they_pop() {
     let woken = waiting.send(notification.clone());
     let later = async {
         let held = &rig.broker.state.held;
-        until("the request waits", || held.waiting_pops("G", "T", 0) == 1).await;
+        eventually("the request waits", async || {
+            held.waiting_pops("G", "T", 0) == 1
+        })
+        .await;
         let response = rig.admin.send(asked(code::POLLING_INFO, &[])).await;
         assert_eq!(response.ext("pollingNum"), Some("1"));
         rig.admin.produce("T", 0, "x", "").await;
@@ -645,7 +660,7 @@ impl Clock for JumpingClock {
 async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     let directory = tempfile::tempdir().unwrap();
     let clock = Arc::new(JumpingClock::default());
-    let mut config = small(directory.path());
+    let mut config = small_config(directory.path());
     config.broker_name = "broker-a".to_owned();
     let settings = BrokerSettings::new(config).unwrap();
     let same_clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -659,12 +674,12 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     let leap = || clock.0.fetch_add(61_000, Ordering::SeqCst);
     leap();
     let end = |topic: &str| broker.state.store.max_offset(topic, 0);
-    until("the retry", || end("%RETRY%G_T") == 1).await;
+    eventually("the retry", async || end("%RETRY%G_T") == 1).await;
     // Now a consumer comes that pulls.
     client
         .heartbeat(&consumer("c", "G", &["T", "%RETRY%G"]))
         .await;
-    until("the retry for pulls", || {
+    eventually("the retry for pulls", async || {
         leap();
         broker.state.leases.wake_reviver();
         end("%RETRY%G") == 1
@@ -678,7 +693,7 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     // It stops without having handled the message, and the group pops again.
     client.remoting.shutdown().await;
     let client = RecordingClient::of(&broker);
-    until("the consumer to be gone", || {
+    eventually("the consumer to be gone", async || {
         broker.state.clients.consumers.group("G").is_none()
     })
     .await;
@@ -694,14 +709,14 @@ async fn a_group_that_changes_between_pulls_and_pops_leaves_no_retry_behind() {
     broker.shutdown().await;
 }
 
-async fn create_again(rig: &TestCluster) {
+async fn create_again(rig: &TestBroker) {
     rig.admin
         .ok(code::DELETE_TOPIC_IN_BROKER, &[("topic", "T")])
         .await;
     rig.admin.create_topic("T", 2).await;
 }
 
-async fn produce_all(rig: &TestCluster, bodies: &[&str]) {
+async fn produce_all(rig: &TestBroker, bodies: &[&str]) {
     for body in bodies {
         rig.admin.produce("T", 0, body, "").await;
     }
@@ -717,7 +732,10 @@ async fn a_topic_that_is_created_again_is_popped_from_its_first_message() {
         create_again(&rig).await;
         produce_all(&rig, &["a", "b", "c"]).await;
         if restart {
-            rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
+            rig = TestBroker::builder()
+                .directory(rig.stop().await)
+                .start()
+                .await;
         }
         let new = pop(&rig.admin, "G", "32", LONG).await;
         assert_eq!(bodies(&new), ["a", "b", "c"], "restart: {restart}");
@@ -736,7 +754,10 @@ async fn a_waiting_pop_reads_the_topic_that_was_created_again() {
     let consumer = rig.client();
     let (new, ()) = tokio::join!(pop(&consumer, "G", "32", LONG), async {
         let held = &rig.broker.state.held;
-        until("the poll waits", || held.waiting_pops("G", "T", -1) == 1).await;
+        eventually("the poll waits", async || {
+            held.waiting_pops("G", "T", -1) == 1
+        })
+        .await;
         create_again(&rig).await;
         rig.admin.produce("T", 1, "new", "").await;
     });
@@ -755,7 +776,7 @@ async fn retry_topics_are_deleted_with_their_topic_unless_another_group_has_the_
     }
     clock.set_forward(MINUTE);
     let retries = || ["%RETRY%G_T", "%RETRY%H_T"].map(|t| rig.broker.state.store.max_offset(t, 0));
-    until("the retries", || retries() == [1, 1]).await;
+    eventually("the retries", async || retries() == [1, 1]).await;
     create_again(&rig).await;
     assert_eq!(retries(), [0, 1]);
     produce_all(&rig, &["new"]).await;
@@ -773,7 +794,10 @@ async fn a_group_that_is_deleted_with_its_offsets_loses_its_leases() {
         let fields = [("groupName", "G"), ("cleanOffset", "true")];
         rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;
         if restart {
-            rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
+            rig = TestBroker::builder()
+                .directory(rig.stop().await)
+                .start()
+                .await;
         }
         rig.broker.state.leases.wait_loaded().await;
         assert_eq!(rig.broker.state.metadata.offsets.query("G", "T", 0), None);
@@ -798,9 +822,9 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     let held = &rig.broker.state.held;
     let first = ordered("0").await.unwrap();
     let other_queue = ordered("1");
-    until("one poll", || held.waiting_pops("G", "T", 1) == 1).await;
+    eventually("one poll", async || held.waiting_pops("G", "T", 1) == 1).await;
     let same_queue = ordered("0");
-    until("two polls", || held.waiting_pops("G", "T", 0) == 1).await;
+    eventually("two polls", async || held.waiting_pops("G", "T", 0) == 1).await;
     acknowledge(&rig.admin, "G", &first[0]).await;
     assert_eq!(bodies(&same_queue.await.unwrap()), ["b"]);
     other_queue.abort();
@@ -815,7 +839,10 @@ async fn a_deleted_group_leaves_neither_retries_nor_offsets_on_disk() {
     produce_all(&rig, &["a"]).await;
     pop(&rig.admin, "G", "32", LONG).await;
     clock.set_forward(MINUTE);
-    until("the retry", || state.store.max_offset("%RETRY%G_T", 0) == 1).await;
+    eventually("the retry", async || {
+        state.store.max_offset("%RETRY%G_T", 0) == 1
+    })
+    .await;
     state.metadata.offsets.persist(&state.metadata.saver);
     let fields = [("groupName", "G"), ("cleanOffset", "true")];
     rig.admin.ok(code::DELETE_SUBSCRIPTIONGROUP, &fields).await;

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
+use harness::{eventually, name_server, small_config, start_broker};
 use parking_lot::Mutex;
 use protocol::body::{HeartbeatData, ProducerData};
 use protocol::json::{self, QueueKeyStyle};
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::support::{TestClient, name_server, small, start, until};
+use crate::support::TestClient;
 
 fn reply(to: &str, body: &str) -> RemotingCommand {
     let properties = format!("CORRELATION_ID\u{1}7\u{2}REPLY_TO_CLIENT\u{1}{to}\u{2}");
@@ -42,7 +43,7 @@ fn heartbeat(client_id: &str) -> RemotingCommand {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let (producer, consumer) = (TestClient::of(&broker), TestClient::of(&broker));
     producer
         .client
@@ -65,11 +66,11 @@ async fn a_reply_finds_the_producer_through_any_master() {
     let directory = tempfile::tempdir().unwrap();
     let names = name_server(directory.path()).await;
     let master = async |name: &str| {
-        let mut config = small(&directory.path().join(name));
+        let mut config = small_config(&directory.path().join(name));
         config.broker_name = name.to_owned();
         config.namesrv_addr = names.address().to_string();
-        let broker = start(config).await;
-        until("registered", || broker.ready().is_ok()).await;
+        let broker = start_broker(config).await;
+        eventually("registered", async || broker.ready().is_ok()).await;
         broker
     };
     let (knows, other) = (master("a").await, master("b").await);

@@ -5,10 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use broker::{Broker, BrokerSettings};
+use harness::{pull_request, send_request, small_config, start_broker};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::support::{TestClient, message, pull, small, start};
+use crate::support::TestClient;
 
 fn write_config(store: &Path, file: &str, text: &str) {
     fs::create_dir_all(store.join("config")).unwrap();
@@ -16,12 +17,14 @@ fn write_config(store: &Path, file: &str, text: &str) {
 }
 
 async fn send(client: &TestClient, properties: &str, body: &[u8]) {
-    let sent = client.call(message("T", 0, 1, properties, body)).await;
+    let sent = client.call(send_request("T", 0, 1, properties, body)).await;
     assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
 }
 
 async fn body_at(client: &TestClient, offset: i64) -> Vec<u8> {
-    let response = client.call(pull("G", "T", 0, offset, "*", 20_000)).await;
+    let response = client
+        .call(pull_request("G", "T", 0, offset, "*", 20_000))
+        .await;
     let record = RecordView::parse(&response.body).unwrap();
     record.body.to_vec()
 }
@@ -43,7 +46,7 @@ async fn offsets_beyond_an_empty_log_lose_no_message() {
     write_config(directory.path(), "delayOffset.json", delays);
     let offsets = r#"{"offsetTable":{"T@G":{0:100},"%RETRY%G@G":{0:3}}}"#;
     write_config(directory.path(), "consumerOffset.json", offsets);
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("0"));
     assert_eq!(committed(&client, "%RETRY%G").await.as_deref(), Some("0"));
@@ -68,7 +71,7 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
         for directory in lost.iter().map(|name| directory.path().join(name)) {
             fs::remove_dir_all(directory).unwrap();
         }
-        let broker = start(small(directory.path())).await;
+        let broker = start_broker(small_config(directory.path())).await;
         let client = TestClient::of(&broker);
         for (offset, body) in [(0, b"first"), (1, b"other")] {
             send(&client, in_a_moment, body).await;
@@ -81,14 +84,14 @@ async fn timer_progress_beyond_an_empty_log_loses_no_message() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_whose_settings_were_lost_are_known_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     send(&TestClient::of(&broker), "", b"a").await;
     assert_eq!(broker.state.topics_without_settings(), [""; 0]);
     broker.shutdown().await;
     for file in ["topics.json", "topics.json.bak"] {
         write_config(directory.path(), file, "");
     }
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     assert_eq!(broker.state.topics_without_settings(), ["T"]);
     broker.shutdown().await;
 }
@@ -98,19 +101,19 @@ async fn topics_whose_settings_were_lost_are_known_at_the_start() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     for body in [b"a", b"b"] {
         send(&client, "", body).await;
     }
     broker.shutdown().await;
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     for body in [b"c", b"d", b"e"] {
         send(&client, "", body).await;
     }
     let next = async |flags: &str, committed: &str| {
-        let request = pull("TOOLS_CONSUMER", "T", 0, 100, "*", 0)
+        let request = pull_request("TOOLS_CONSUMER", "T", 0, 100, "*", 0)
             .with_ext("sysFlag", flags)
             .with_ext("commitOffset", committed);
         let response = client.call(request).await;
@@ -129,7 +132,7 @@ async fn a_running_consumer_gets_what_came_after_the_log_was_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     send(&client, "", b"plain").await;
     send(&client, "DELAY\u{1}1\u{2}", b"delayed").await;
@@ -142,7 +145,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
     );
     let offsets = r#"{"offsetTable":{"T@G":{0:100}}}"#;
     write_config(directory.path(), "consumerOffset.json", offsets);
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     assert_eq!(committed(&client, "T").await.as_deref(), Some("2"));
     send(&client, "DELAY\u{1}1\u{2}", b"next").await;
@@ -154,7 +157,7 @@ async fn offsets_beyond_shorter_queues_go_on_at_their_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_that_need_another_kind_of_storage_are_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = start(small(directory.path())).await;
+    let broker = start_broker(small_config(directory.path())).await;
     let client = TestClient::of(&broker);
     let create = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC)
         .with_ext("topic", "batches")
@@ -172,7 +175,7 @@ async fn topics_that_need_another_kind_of_storage_are_refused() {
     let topics = r#"{"dataVersion":{"counter":1},"topicConfigTable":{"batches":{"attributes":{"queue.type":"BatchCQ"},
         "perm":6,"readQueueNums":1,"writeQueueNums":1,"topicName":"batches"}}}"#;
     write_config(directory.path(), "topics.json", topics);
-    let config = BrokerSettings::new(small(directory.path())).unwrap();
+    let config = BrokerSettings::new(small_config(directory.path())).unwrap();
     let error = Broker::start(config).await.unwrap_err().to_string();
     assert!(
         error.contains("topics.json cannot be taken over: topic batches has queue.type"),

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use admin::AdminClient;
 use broker::{Broker, BrokerConfig};
 use config::key::Redacted;
+use harness::{eventually, pull_request, send_request, small_config, start_broker};
 use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::accounts::{client, create};
 use crate::ha::support::{master, points_at, slave};
-use crate::support::{TestClient, message, metric, pull, small, start, until};
+use crate::support::{TestClient, metric};
 
 fn secured(config: BrokerConfig) -> BrokerConfig {
     let root = r#"{"username":"root","password":"first"}"#;
@@ -69,9 +70,9 @@ async fn refusal(client: &TestClient, request: RemotingCommand) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let config = || secured(small(directory.path()));
-    let broker = start(config()).await;
-    let send = |topic: &str| message(topic, 0, 1, "", b"body");
+    let config = || secured(small_config(directory.path()));
+    let broker = start_broker(config()).await;
+    let send = |topic: &str| send_request(topic, 0, 1, "", b"body");
     let unsigned = refusal(&TestClient::of(&broker), send("orders")).await;
     assert!(unsigned.contains("is not signed"), "{unsigned}");
 
@@ -105,9 +106,9 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     for _ in 0..2 {
         assert_eq!(refusal(&billing, send("orders")).await, "");
     }
-    let mine = pull("billing", "orders", 0, 1, "*", 0);
+    let mine = pull_request("billing", "orders", 0, 1, "*", 0);
     assert_eq!(refusal(&billing, mine).await, "");
-    let said = refusal(&billing, pull("others", "orders", 0, 1, "*", 0)).await;
+    let said = refusal(&billing, pull_request("others", "orders", 0, 1, "*", 0)).await;
     assert!(said.ends_with("Sub on Group:others"), "{said}");
     let said = refusal(&billing, create("orders-2")).await;
     assert!(said.ends_with("Create on Topic:orders-2"), "{said}");
@@ -147,7 +148,7 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     assert_eq!(refusal(&billing, send("orders")).await, "");
     broker.shutdown().await;
 
-    let broker = start(config()).await;
+    let broker = start_broker(config()).await;
     let billing = client(&broker, "billing", "secret");
     assert_eq!(refusal(&billing, send("orders")).await, "");
     let (root, at) = admin(&broker, "root", "first");
@@ -172,17 +173,17 @@ fn acl_as_answered() -> AclInfo {
 async fn a_slave_has_the_users_of_its_master_and_passes_changes_on() {
     let directory = tempfile::tempdir().unwrap();
     let dir: &Path = directory.path();
-    let first = start(secured(master(dir, "ASYNC_MASTER"))).await;
-    let second = start(secured(slave(dir, 1))).await;
+    let first = start_broker(secured(master(dir, "ASYNC_MASTER"))).await;
+    let second = start_broker(secured(slave(dir, 1))).await;
     points_at(&second, &first);
     let of = |broker: &Arc<Broker>, name: &str| broker.state.metadata.users.find(name).is_some();
     let (root, at) = admin(&first, "root", "first");
     root.create_user(&at, &user("one", "secret")).await.unwrap();
-    until("the slave has the user", || of(&second, "one")).await;
+    eventually("the slave has the user", async || of(&second, "one")).await;
     let (root, at) = admin(&second, "root", "first");
     root.create_user(&at, &user("two", "secret")).await.unwrap();
     assert!(of(&first, "two"), "the master made the change");
-    until("the slave has it, too", || of(&second, "two")).await;
+    eventually("the slave has it, too", async || of(&second, "two")).await;
     // A user who may not do this cannot do it through the slave.
     let (one, at) = admin(&second, "one", "secret");
     assert!(one.delete_user(&at, "two").await.is_err());

@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use harness::{env_number, eventually, free_port, name_server, seeded_rng};
 use namesrv::NameServer;
 use remoting::client::RemotingClient;
 
 use crate::common::load::{
     AcknowledgedMessages, FoundMessages, LoadGenerator, TOPIC, check, read_all,
 };
-use crate::common::process::{BrokerProcess, free_ports, name_server};
-use crate::common::{Rng, number, until};
+use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
 /// Acknowledged messages before each kill.
@@ -31,7 +31,7 @@ struct TestBroker {
 
 impl TestBroker {
     fn new(dir: &Path, name: &str, names: &NameServer, more: &str) -> Self {
-        let port = free_ports(1)[0];
+        let port = free_port();
         let conf = dir.join(format!("{name}.conf"));
         fs::write(
             &conf,
@@ -96,12 +96,12 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
     println!("longest gap of a sender: {:?}", load.longest_gap());
     let acknowledged = load.stop().await;
     let admin = AdminClient::new(RemotingClient::default(), "");
-    until("the slave has everything", async || {
+    eventually("the slave has everything", async || {
         let status = admin.ha_status(&master.address).await.unwrap();
         status.ha_connection_info.iter().any(|c| c.diff == 0)
     })
     .await;
-    until("the slave has the topic", async || {
+    eventually("the slave has the topic", async || {
         let topic = admin.topic_config(&slave.address, TOPIC).await;
         topic.is_ok_and(|t| t.is_some())
     })
@@ -117,10 +117,7 @@ async fn nothing_that_a_synchronous_master_acknowledged_is_lost_whoever_is_kille
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_the_master_is_back()
 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let seed = number("ROCKETCLUSTER_SEED").unwrap_or(now.unwrap().as_millis() as u64);
-    println!("ROCKETCLUSTER_SEED={seed}");
-    let mut draw = Rng::new(seed);
+    let mut rng = seeded_rng();
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let more = "brokerRole=ASYNC_MASTER\nslaveReadEnable=true\n";
@@ -136,21 +133,21 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
         let info = admin.broker_runtime_info(&address).await.ok()?;
         info.commit_log_max_offset
     };
-    for round in 0..number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
-        load.acknowledged(100 + draw.below(400)).await;
+    for round in 0..env_number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
+        load.acknowledged(100 + rng.u64(..400)).await;
         // Waits for a slave that follows; otherwise the measured lag would be that of an earlier
         // kill.
         let begun = Instant::now();
-        until("the slave follows", async || {
+        eventually("the slave follows", async || {
             let status = admin.ha_status(&master.address).await;
             status.is_ok_and(|s| s.ha_connection_info.iter().any(|c| c.diff < 100_000))
         })
         .await;
         println!("round {round}: it followed after {:?}", begun.elapsed());
         // The master is killed first, so that at least one lag is measured.
-        match if round == 0 { 0 } else { draw.below(3) } {
+        match if round == 0 { 0 } else { rng.u64(..3) } {
             0 => {
-                until("the slave has the topic", async || {
+                eventually("the slave has the topic", async || {
                     let topic = admin.topic_config(&slave.address, TOPIC).await;
                     topic.is_ok_and(|t| t.is_some())
                 })
@@ -158,7 +155,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
                 master.kill();
                 // Data in the sockets still arrives. Then the slave's log stops growing.
                 let mut end = None;
-                until("the slave stands still", async || {
+                eventually("the slave stands still", async || {
                     let before = std::mem::replace(&mut end, copied().await);
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     end.is_some() && before == end
@@ -186,7 +183,7 @@ async fn what_an_asynchronous_slave_lacks_is_the_end_of_the_log_and_comes_when_t
         }
     }
     let acknowledged = load.stop().await;
-    until("the slave has everything", async || {
+    eventually("the slave has everything", async || {
         let status = admin.ha_status(&master.address).await;
         status.is_ok_and(|s| s.ha_connection_info.iter().any(|c| c.diff == 0))
     })

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use harness::{eventually, free_port};
 use remoting::client::RemotingClient;
 
 use crate::common::load::{CALL_LIMIT, LoadGenerator, check, message, place, read_all};
-use crate::common::process::{BrokerProcess, free_ports};
-use crate::common::until;
+use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 3;
@@ -18,7 +18,7 @@ const ACKNOWLEDGED_BEFORE_KILL: u64 = 400;
 /// Writes the broker's properties. Returns the file and the broker's address.
 fn conf_in(dir: &Path, flush: &str) -> (PathBuf, String) {
     let conf = dir.join("broker.conf");
-    let port = free_ports(1)[0];
+    let port = free_port();
     fs::write(
         &conf,
         format!(
@@ -105,9 +105,9 @@ async fn delayed_messages_that_were_acknowledged_arrive_across_kills() {
         found.into_values().collect::<BTreeSet<String>>().len()
     };
     for at in KILLED_AT {
-        until("some of the delayed", async || arrived().await >= at).await;
+        eventually("some of the delayed", async || arrived().await >= at).await;
         broker.kill();
         broker = BrokerProcess::start(&conf, None);
     }
-    until("all of the delayed", async || arrived().await == DELAYED).await;
+    eventually("all of the delayed", async || arrived().await == DELAYED).await;
 }

@@ -1,12 +1,12 @@
 //! Our broker and Apache's in one group: each follows the other as a slave, and a running cluster
 //! is migrated with the commands of `docs/migration.md`; and what Apache's broker decides about
 //! users and permissions. `tests/clients/run.sh replication` runs this, because it downloads the
-//! jars of Apache's servers. `ORIGINAL_SERVERS` is a directory with `servers-4.9.7/lib` and
+//! jars of Apache's servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and
 //! `servers-5.3.3/lib`, and with `java-4.9.8/lib` for mqadmin.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)] // a panic is how a scenario fails; its lines are read by a script
 
-mod harness;
+mod cluster;
 mod migration;
 mod mixed_replication;
 mod pops;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::harness::MixedCluster;
+use crate::cluster::MixedCluster;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
@@ -29,8 +29,8 @@ async fn main() {
 }
 
 async fn run() {
-    let Some(jars) = std::env::var_os("ORIGINAL_SERVERS").map(PathBuf::from) else {
-        println!("ORIGINAL_SERVERS is not set: run tests/clients/run.sh replication");
+    let Some(jars) = std::env::var_os("UPSTREAM_SERVERS").map(PathBuf::from) else {
+        println!("UPSTREAM_SERVERS is not set: run tests/clients/run.sh replication");
         std::process::exit(2);
     };
     let only = std::env::args().nth(1).unwrap_or_default();
@@ -82,7 +82,8 @@ async fn run() {
     if let Some(scene) = scene("users of 5.3.3 may do what was recorded, and come to our broker") {
         scenarios.push((
             scene.name.clone(),
-            in_turn(Box::pin(users::recorded(scene))),
+            // It needs no turn: most of its time it waits for requests that have no response.
+            tokio::task::spawn_local(users::recorded(scene)),
         ));
     }
     let (mut passed, mut failed) = (0, 0);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use protocol::response_code;
 
-use crate::harness::*;
+use crate::cluster::*;
 
 const VERSION: &str = "4.9.7";
 /// Version of Apache's tools.

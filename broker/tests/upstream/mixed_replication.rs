@@ -1,6 +1,6 @@
 //! One of our brokers and one of Apache's, as master and slave.
 
-use crate::harness::*;
+use crate::cluster::*;
 
 /// Messages on the master before the slave starts; they fill about two log files.
 const BEFORE: i32 = 1_000;

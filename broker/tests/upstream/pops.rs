@@ -7,7 +7,7 @@ use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::message::records;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::harness::*;
+use crate::cluster::*;
 
 /// How long nobody else gets a popped message, in ms.
 const INVISIBLE: &str = "15000";

@@ -12,8 +12,8 @@ use protocol::body::{AclInfo, PolicyEntryInfo, PolicyInfo, UserInfo};
 use protocol::{RemotingCommand, response_code};
 use remoting::Credentials;
 
-use crate::harness::*;
-use crate::requests::{self, ADMINISTRATOR, Ask, PASSWORD};
+use crate::cluster::*;
+use crate::requests::{self, ADMINISTRATOR, PASSWORD, UserRequest};
 
 /// The decisions of Apache's broker. `RECORD=1 tests/clients/run.sh replication` writes them again.
 const RECORDED: &str = concat!(
@@ -158,7 +158,7 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
     let mut table = vec![requests::title()];
     for code in codes {
         let asks = requests::asks(code);
-        for Ask { user, password, .. } in &asks {
+        for UserRequest { user, password, .. } in &asks {
             let signed = || as_user(&scene.admin, user, password).with_timeout(NO_ANSWER);
             clients.entry((*user, *password)).or_insert_with(signed);
         }

@@ -139,7 +139,7 @@ impl ContainerProcess {
             stream.read_to_string(&mut response)?;
             Ok(response)
         };
-        wait_until(&format!("{expected:?} in response to {request}"), || {
+        eventually_blocking(&format!("{expected:?} in response to {request}"), || {
             assert_eq!(self.child.try_wait().unwrap(), None, "the container exited");
             send().is_ok_and(|response| response.contains(expected))
         });
@@ -169,7 +169,7 @@ fn back_up(f: &LocalClusterFixture, pod: &PodSpec) -> ContainerProcess {
     let mut sidecar = ContainerProcess::start(f, pod, BACKUP);
     sidecar.expect("GET /metrics", "", "200 OK");
     let directory = f.directory.path().join("bucket/default").join(POD);
-    wait_until("a backup", || {
+    eventually_blocking("a backup", || {
         !f.ok(&["backup", "list", "--from", directory.to_str().unwrap()])
             .is_empty()
     });

@@ -283,7 +283,7 @@ struct HeldLease {
 }
 
 struct LeaseSimulation {
-    random: u64,
+    random: fastrand::Rng,
     now: i64,
     log: Vec<SimLogRecord>,
     /// Everything before this position survives a crash.
@@ -302,7 +302,7 @@ struct LeaseSimulation {
 impl LeaseSimulation {
     fn new(seed: u64) -> Self {
         Self {
-            random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            random: fastrand::Rng::with_seed(seed),
             now: 1,
             log: Vec::new(),
             safe: 0,
@@ -316,10 +316,7 @@ impl LeaseSimulation {
     }
 
     fn below(&mut self, limit: usize) -> usize {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        (self.random % limit as u64) as usize
+        self.random.usize(..limit)
     }
 
     fn content(&self, queue: PopQueueId) -> Vec<u32> {

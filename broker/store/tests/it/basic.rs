@@ -28,7 +28,7 @@ fn what_is_appended_is_read_hot_then_cold_after_each_kind_of_restart() {
         get(&store, &request("topic", 1, 0, 32)).2,
         "the newest messages are read from memory"
     );
-    assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+    assert!(store.wait_flushed(store.written(), TIMEOUT));
     store.shutdown();
     assert!(matches!(
         append(&store, "topic", 1, &[TestMessage::default()]),

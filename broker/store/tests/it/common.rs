@@ -225,8 +225,11 @@ pub(crate) fn crash(store: Arc<MessageStore>) {
     wait(|| std::fs::File::open(&lock).is_ok_and(|file| file.try_lock().is_ok()));
 }
 
+/// As `harness::TIMEOUT`. That crate would make these tests build the whole broker.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
 pub(crate) fn wait(mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
         assert!(
             Instant::now() < deadline,

@@ -11,13 +11,6 @@ use crate::common::*;
 
 const ROUNDS: u64 = 60;
 
-fn random(seed: &mut u64) -> u64 {
-    *seed ^= *seed << 13;
-    *seed ^= *seed >> 7;
-    *seed ^= *seed << 17;
-    *seed
-}
-
 fn files(dir: &Path, out: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
@@ -40,21 +33,19 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn damage(root: &Path, seed: &mut u64) -> String {
+fn damage(root: &Path, rng: &mut fastrand::Rng) -> String {
     let mut all = Vec::new();
     files(root, &mut all);
-    let file = &all[random(seed) as usize % all.len()];
+    let file = &all[rng.usize(..all.len())];
     let len = fs::metadata(file).unwrap().len();
     let handle = fs::OpenOptions::new().write(true).open(file).unwrap();
-    let at = random(seed) % len.max(1);
-    let what = random(seed) % 4;
+    let at = rng.u64(..len.max(1));
+    let what = rng.u8(..4);
     match what {
         0 => handle.set_len(at).unwrap(),
         1 => handle.write_all_at(&[0; 64], at).unwrap(),
         _ => {
-            let bytes: Vec<u8> = (0..1 + random(seed) % 40)
-                .map(|_| random(seed) as u8)
-                .collect();
+            let bytes: Vec<u8> = (0..rng.u8(1..=40)).map(|_| rng.u8(..)).collect();
             // Do not write beyond the end of the file.
             let bytes = &bytes[..bytes.len().min((len - at) as usize)];
             handle.write_all_at(bytes, at).unwrap();
@@ -107,7 +98,7 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
     }
     store.shutdown();
     drop(store);
-    let mut seed = 0x9E37_79B9_7F4A_7C15;
+    let mut rng = fastrand::Rng::with_seed(1);
     let mut opened = 0;
     for round in 0..ROUNDS {
         let dir = tempfile::tempdir().unwrap();
@@ -117,8 +108,8 @@ fn whatever_bytes_the_files_hold_a_store_opens_or_says_why() {
             fs::write(dir.path().join("abort"), b"1").unwrap();
         }
         let mut done = Vec::new();
-        for _ in 0..=random(&mut seed) % 3 {
-            done.push(damage(dir.path(), &mut seed));
+        for _ in 0..=rng.u8(..3) {
+            done.push(damage(dir.path(), &mut rng));
         }
         let store = match MessageStore::open(small(dir.path()), TestClock::at(1_700_000_000_000)) {
             Ok(store) => store,

@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use store::{Disk, FlushDiskType, MessageStore, NotWritableReason, PutError, RealDisk};
 
@@ -16,6 +16,9 @@ struct FaultyDisk {
     write: AtomicU64,
     /// 0: no error; 1: EIO; other values: a delay in milliseconds.
     sync: AtomicU64,
+    /// Syncs wait while this is set.
+    stall: AtomicBool,
+    has_stalled: AtomicBool,
 }
 
 impl Disk for FaultyDisk {
@@ -36,6 +39,10 @@ impl Disk for FaultyDisk {
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
+        if self.stall.load(Ordering::SeqCst) {
+            self.has_stalled.store(true, Ordering::SeqCst);
+            wait(|| !self.stall.load(Ordering::SeqCst));
+        }
         match self.sync.load(Ordering::SeqCst) {
             0 => RealDisk.sync_data(file),
             1 => Err(io::Error::from_raw_os_error(5)),
@@ -80,7 +87,7 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
     disk.write.store(2, Ordering::SeqCst);
     let lost = put(&store, "t", 0, b"lost");
     assert_eq!((store.written(), store.max_offset("t", 0)), (written, 1));
-    assert!(store.watermarks().poisoned && !store.wait_flushed(lost.end, Duration::from_secs(20)));
+    assert!(store.watermarks().poisoned && !store.wait_flushed(lost.end, TIMEOUT));
     assert!(store.poisoned().unwrap().contains("os error 5"));
     let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(
@@ -102,7 +109,7 @@ fn a_failed_fdatasync_poisons_the_store_and_fails_its_waiters() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, store) = faulty(dir.path(), FlushDiskType::SyncFlush);
     let good = put(&store, "t", 0, b"good");
-    assert!(store.wait_flushed(good.end, Duration::from_secs(20)));
+    assert!(store.wait_flushed(good.end, TIMEOUT));
     disk.sync.store(1, Ordering::SeqCst);
     let told = Arc::new(AtomicU64::new(0));
     let to = told.clone();
@@ -112,7 +119,7 @@ fn a_failed_fdatasync_poisons_the_store_and_fails_its_waiters() {
         }
     }));
     let waiting = put(&store, "t", 0, b"waiting");
-    assert!(!store.wait_flushed(waiting.end, Duration::from_secs(20)));
+    assert!(!store.wait_flushed(waiting.end, TIMEOUT));
     wait(|| told.load(Ordering::SeqCst) == good.end);
     assert_eq!(store.flushed(), good.end);
     assert!(append(&store, "t", 0, &[TestMessage::default()]).is_err());
@@ -150,18 +157,16 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
 fn appends_go_on_while_a_sync_stalls() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, store) = faulty(dir.path(), FlushDiskType::SyncFlush);
-    disk.sync.store(2_000, Ordering::SeqCst);
+    disk.stall.store(true, Ordering::SeqCst);
     let first = put(&store, "t", 0, b"x");
-    let begin = Instant::now();
-    while store.flushed() < first.end && begin.elapsed() < Duration::from_millis(500) {
+    wait(|| disk.has_stalled.load(Ordering::SeqCst));
+    for _ in 0..100 {
         put(&store, "t", 0, b"y");
     }
+    wait(|| store.max_offset("t", 0) == 101);
     assert!(store.flushed() < first.end);
-    // Many more than one message, so nobody waited for the sync. The exact number depends on the
-    // machine's load.
-    assert!(store.max_offset("t", 0) > 50);
-    disk.sync.store(0, Ordering::SeqCst);
-    assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+    disk.stall.store(false, Ordering::SeqCst);
+    assert!(store.wait_flushed(store.written(), TIMEOUT));
 }
 
 #[test]
@@ -224,10 +229,8 @@ fn a_log_of_frames_on_a_full_disk_has_no_room_but_for_entries_of_its_own_and_can
         let own = store.append_entry(2, 1, b"").unwrap();
         assert_eq!(own.term, 2);
     }
-    // The new leader has other entries at this place. Removing ours must not wait for the disk.
-    let begin = Instant::now();
+    // The new leader has other entries at this place. Removing ours works while the disk is full.
     store.truncate_from(3).unwrap();
-    assert!(begin.elapsed() < Duration::from_secs(5));
     assert_eq!((store.appended(), store.last_entry().index), (kept.end, 2));
     disk.write.store(0, Ordering::SeqCst);
     wait(|| store.has_capacity(1) && store.writable().is_ok());

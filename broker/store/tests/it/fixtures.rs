@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -25,14 +24,10 @@ fn unpack(name: &str, to: &Path) -> (PathBuf, Value) {
 /// Unpacks an archive and returns the directory that contains the archives.
 fn extract(name: &str, to: &Path) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-    let status = Command::new("tar")
-        .arg("-xJf")
-        .arg(fixtures.join(format!("{name}.tar.xz")))
-        .arg("-C")
-        .arg(to)
-        .status()
-        .unwrap();
-    assert!(status.success());
+    let compressed = std::fs::read(fixtures.join(format!("{name}.tar.xz"))).unwrap();
+    let mut archive = Vec::new();
+    lzma_rs::xz_decompress(&mut &compressed[..], &mut archive).unwrap();
+    tar::Archive::new(&archive[..]).unpack(to).unwrap();
     fixtures
 }
 

@@ -15,7 +15,6 @@ use crate::power::{TornDisk, another_boot};
 
 const OWN: u32 = 1;
 const QUEUES: i32 = 3;
-const LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug)]
 enum RaftLogOp {
@@ -242,7 +241,7 @@ impl ModelMember {
                     self.commit(index);
                 }
             }
-            RaftLogOp::Flush => assert!(self.store().wait_flushed(self.store().written(), LIMIT)),
+            RaftLogOp::Flush => assert!(self.store().wait_flushed(self.store().written(), TIMEOUT)),
             RaftLogOp::Stop => {
                 self.store().shutdown();
                 let committed = self.crash();
@@ -255,7 +254,7 @@ impl ModelMember {
             RaftLogOp::Fail => {
                 self.disk.fails.store(true, Ordering::SeqCst);
                 self.own_entry();
-                assert!(!self.store().wait_flushed(self.store().written(), LIMIT));
+                assert!(!self.store().wait_flushed(self.store().written(), TIMEOUT));
                 let committed = self.crash();
                 self.disk.fails.store(false, Ordering::SeqCst);
                 self.start(committed);
@@ -284,7 +283,7 @@ impl ModelMember {
     }
 
     fn expire(&mut self) {
-        assert!(self.store().wait_flushed(self.store().written(), LIMIT));
+        assert!(self.store().wait_flushed(self.store().written(), TIMEOUT));
         let end = self.committed_position();
         self.store().allow_deletion_before(self.committed).unwrap();
         self.store().reconfigure(&StoreConfig {

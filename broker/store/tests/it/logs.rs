@@ -173,7 +173,7 @@ fn expired_segments_go_and_minimum_offsets_rise() {
         store.drive();
     }
     put(&store, "idle", 0, b"last");
-    assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+    assert!(store.wait_flushed(store.written(), TIMEOUT));
     let last = store.written();
     clock.set(i64::MAX / 2);
     wait(|| {
@@ -429,7 +429,7 @@ fn index_files_are_deleted_while_queries_read_them() {
             }
             store.drive();
             if i % 500 == 499 {
-                assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+                assert!(store.wait_flushed(store.written(), TIMEOUT));
                 let before = store.min_phy_offset();
                 store.delete_expired_now();
                 wait(|| store.min_phy_offset() > before);
@@ -472,7 +472,7 @@ fn zeroing_ahead_never_meets_the_writer() {
             });
         }
     });
-    assert!(store.wait_flushed(store.appended(), Duration::from_secs(20)));
+    assert!(store.wait_flushed(store.appended(), TIMEOUT));
     crash(store);
     // Force recovery to read and check all messages.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
@@ -527,7 +527,7 @@ fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     for _ in 0..40 {
         put(&store, "t", 0, &[b'x'; 1000]);
     }
-    assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+    assert!(store.wait_flushed(store.written(), TIMEOUT));
     let rounds = |more: u64| {
         let until = clock.rounds.load(Ordering::SeqCst) + more;
         wait(|| {

@@ -135,6 +135,7 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     }
 }
 
+/// Not a library's generator, because the seeds of the regression tests below need this sequence.
 fn xorshift(seed: &mut u64) -> u64 {
     *seed ^= *seed << 13;
     *seed ^= *seed >> 7;
@@ -282,7 +283,7 @@ fn run(ops: Vec<StoreOp>) {
                     });
                 }
             }
-            StoreOp::Flush => assert!(store.wait_flushed(store.written(), Duration::from_secs(20))),
+            StoreOp::Flush => assert!(store.wait_flushed(store.written(), TIMEOUT)),
             StoreOp::Stop => {
                 stop(store);
                 store = open_at(small(root), clock.clone());
@@ -333,7 +334,7 @@ fn run(ops: Vec<StoreOp>) {
                 store = open_at(small(root), clock.clone());
             }
             StoreOp::Expire => {
-                assert!(store.wait_flushed(store.written(), Duration::from_secs(20)));
+                assert!(store.wait_flushed(store.written(), TIMEOUT));
                 let end = store.written();
                 store.reconfigure(&StoreConfig {
                     file_reserved_hours: 0,

@@ -1,12 +1,12 @@
+use harness::{TIMEOUT, TestBroker, eventually, json_body};
 use protocol::body::MessageModel;
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use super::support::{TestCluster, assert_recorded_shape, consumer, producer, recorded, value};
-use crate::support::{TIMEOUT, until};
+use super::support::{assert_recorded_shape, consumer, producer, recorded};
 
 #[tokio::test]
 async fn members_learn_of_each_other_and_of_a_lost_connection() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let (first, second) = (rig.client(), rig.client());
     let empty = first
         .call(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")])
@@ -72,7 +72,7 @@ async fn members_learn_of_each_other_and_of_a_lost_connection() {
 
 #[tokio::test]
 async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
-    let rig = TestCluster::start_with(|config| config.auto_create_subscription_group = false).await;
+    let rig = TestBroker::start_with(|config| config.auto_create_subscription_group = false).await;
     let body = r#"{"clientID":"c","consumerDataSet":[{"groupName":"G","consumeType":"SOMETHING_NEW","messageModel":"ELSE","consumeFromWhere":"NOWHERE","subscriptionDataSet":[{"topic":"T","subString":"*","newField":{}}],"unitMode":false}],"producerDataSet":null,"heartbeatFingerprint":7,"withoutSub":false,"more":[1]}"#;
     let response = rig.admin.with_body(code::HEART_BEAT, body).await;
     assert_eq!(
@@ -89,7 +89,7 @@ async fn heartbeats_with_unknown_names_and_without_a_group_are_accepted() {
 
 #[tokio::test]
 async fn broadcasting_members_are_not_told() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let (first, second) = (rig.client(), rig.client());
     let mut heartbeat = consumer("c1", "B", &["T"]);
     heartbeat.consumer_data_set[0].message_model = MessageModel::Broadcasting;
@@ -111,7 +111,7 @@ async fn broadcasting_members_are_not_told() {
 
 #[tokio::test]
 async fn connections_are_listed_in_the_recorded_shapes() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let (one, two) = (rig.client(), rig.client());
     one.heartbeat(&consumer("c1", "G", &["T", "%RETRY%G"]))
         .await;
@@ -185,7 +185,7 @@ async fn connections_are_listed_in_the_recorded_shapes() {
     let (number, body) = recorded!(345);
     assert_recorded_shape(number, body, &subscription);
     two.remoting.shutdown().await;
-    until("the producer to be gone", || {
+    eventually("the producer to be gone", async || {
         !rig.broker.state.clients.producers.group_online("PG")
     })
     .await;
@@ -194,7 +194,7 @@ async fn connections_are_listed_in_the_recorded_shapes() {
 
 #[tokio::test]
 async fn relays_carry_the_clients_answer_back() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     let (id, _) = rig.admin.produce("T", 0, "hello", "TAGS\u{1}A\u{2}").await;
     let member = rig.client();
@@ -229,7 +229,7 @@ async fn relays_carry_the_clients_answer_back() {
         ("unrelated", "field"),
     ];
     let direct = rig.admin.ok(code::CONSUME_MESSAGE_DIRECTLY, &fields).await;
-    assert_eq!(value(&direct)["consumeResult"], "CR_SUCCESS");
+    assert_eq!(json_body(&direct)["consumeResult"], "CR_SUCCESS");
     let asked = &member.asked(code::CONSUME_MESSAGE_DIRECTLY)[0];
     assert_eq!(asked.ext("brokerName"), Some("broker-a"));
     for relayed in [asked, &member.asked(code::GET_CONSUMER_RUNNING_INFO)[0]] {
@@ -271,7 +271,7 @@ async fn relays_carry_the_clients_answer_back() {
 
 #[tokio::test]
 async fn requests_in_hand_have_a_bound_of_memory() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let silent = rig.client();
     silent.answers(|_| None);
     silent.heartbeat(&consumer("c1", "G", &["T"])).await;
@@ -299,17 +299,17 @@ async fn requests_in_hand_have_a_bound_of_memory() {
 
 #[tokio::test]
 async fn queue_locks_belong_to_one_client() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let lock = |client: &str| {
         format!(
             r#"{{"consumerGroup":"G","clientId":"{client}","mqSet":[{{"topic":"T","brokerName":"broker-a","queueId":1}}]}}"#
         )
     };
     let (number, body) = recorded!(41);
-    let locked = value(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c1")).await);
+    let locked = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c1")).await);
     assert_recorded_shape(number, body, &locked);
     assert_eq!(locked["lockOKMQSet"].as_array().unwrap().len(), 1);
-    let refused = value(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
+    let refused = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
     assert_eq!(refused.to_string(), r#"{"lockOKMQSet":[]}"#);
     assert_eq!(
         rig.admin
@@ -318,14 +318,14 @@ async fn queue_locks_belong_to_one_client() {
             .code,
         0
     );
-    let locked = value(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
+    let locked = json_body(&rig.admin.with_body(code::LOCK_BATCH_MQ, lock("c2")).await);
     assert_eq!(locked["lockOKMQSet"].as_array().unwrap().len(), 1);
     rig.stop().await;
 }
 
 #[tokio::test]
 async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
-    let rig = TestCluster::start_with(|config| config.enable_property_filter = false).await;
+    let rig = TestBroker::start_with(|config| config.enable_property_filter = false).await;
     let check = |kind: &str| {
         format!(
             r#"{{"clientId":"c","group":"G","subscriptionData":{{"topic":"T","subString":"n > 3","expressionType":"{kind}"}}}}"#
@@ -351,7 +351,7 @@ async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
 /// consumers.
 #[tokio::test]
 async fn the_cpp_clients_json_is_understood() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let client = rig.client();
     let heartbeat = r#"{"clientID":"c1","consumerDataSet":[{"consumeFromWhere":4,"consumeType":1,"groupName":"G","messageModel":1,
         "subscriptionDataSet":[{"subString":"*","subVersion":"1797537553252","topic":"%RETRY%G"},{"subString":"*","subVersion":"1797537553252","topic":"T"}]}]}"#;
@@ -392,6 +392,6 @@ async fn the_cpp_clients_json_is_understood() {
             r#"{"clientId":"c1","consumerGroup":"G","mqSet":[{"brokerName":"b","queueId":"3","topic":"T"}]}"#,
         )
         .await;
-    assert_eq!(value(&locked)["lockOKMQSet"][0]["queueId"], 3);
+    assert_eq!(json_body(&locked)["lockOKMQSet"][0]["queueId"], 3);
     rig.stop().await;
 }

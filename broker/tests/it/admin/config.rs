@@ -1,13 +1,14 @@
 use broker::processor::NOT_SERVED;
+use harness::{TestBroker, request, send_request};
 use protocol::message::RecordView;
 use protocol::{request_code as code, response_code};
 
-use super::support::{TestCluster, assert_recorded_shape, property, recorded, request};
-use crate::support::{message, metric};
+use super::support::{assert_recorded_shape, property, recorded};
+use crate::support::metric;
 
 #[tokio::test]
 async fn runtime_info_has_every_key_that_tools_read() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "x", "").await;
     let info = rig.admin.ok_json(code::GET_BROKER_RUNTIME_INFO, &[]).await;
@@ -48,9 +49,10 @@ fn text(body: &[u8]) -> String {
 
 #[tokio::test]
 async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
-    let rig =
-        TestCluster::start_with_file("# mine\nbrokerName=broker-a\nmaxMessageSize = 100000\n")
-            .await;
+    let rig = TestBroker::builder()
+        .config_file("# mine\nbrokerName=broker-a\nmaxMessageSize = 100000\n")
+        .start()
+        .await;
     let before = rig.admin.ok(code::GET_BROKER_CONFIG, &[]).await;
     assert!(text(&before.body).contains("\nmaxMessageSize=100000\n"));
     assert!(
@@ -125,7 +127,7 @@ async fn dynamic_keys_count_at_once_and_the_file_keeps_all_that_was_set() {
 
 #[tokio::test]
 async fn keys_of_new_topics_and_of_every_message_count_at_once() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let set = async |text: &'static str| {
         let response = rig.admin.with_body(code::UPDATE_BROKER_CONFIG, text).await;
         assert_eq!(
@@ -135,7 +137,7 @@ async fn keys_of_new_topics_and_of_every_message_count_at_once() {
             response.remark
         );
     };
-    let send = async |topic: &str| rig.admin.send(message(topic, 0, 9, "", b"x")).await;
+    let send = async |topic: &str| rig.admin.send(send_request(topic, 0, 9, "", b"x")).await;
 
     set("autoCreateTopicEnable=false\n").await;
     assert_eq!(send("Unwanted").await.code, response_code::TOPIC_NOT_EXIST);
@@ -157,7 +159,7 @@ async fn keys_of_new_topics_and_of_every_message_count_at_once() {
 
 #[tokio::test]
 async fn without_a_file_dynamic_keys_count_until_the_restart_and_others_are_refused() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let update = |body: &'static str| rig.admin.with_body(code::UPDATE_BROKER_CONFIG, body);
     let done = update("maxMessageSize=65536\n").await;
     assert!(done.code == 0 && done.remark.unwrap().starts_with("changed in memory only"));
@@ -172,7 +174,7 @@ async fn without_a_file_dynamic_keys_count_until_the_restart_and_others_are_refu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_statistics_count_the_same_messages() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let admin = &rig.admin;
     admin.create_topic("T", 1).await;
     for _ in 0..5 {
@@ -274,7 +276,7 @@ async fn all_statistics_count_the_same_messages() {
 
 #[tokio::test]
 async fn statistics_of_topics_and_groups() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "x", "").await;
     let data = rig
@@ -302,7 +304,7 @@ async fn statistics_of_topics_and_groups() {
 
 #[tokio::test]
 async fn upkeep_and_what_slaves_ask_for() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     for request in [
         code::CLEAN_EXPIRED_CONSUMEQUEUE,
         code::CLEAN_UNUSED_TOPIC,
@@ -335,7 +337,7 @@ async fn upkeep_and_what_slaves_ask_for() {
 
 #[tokio::test]
 async fn known_codes_that_are_not_served_say_so() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     for (number, what) in NOT_SERVED.iter().chain(&[(9999, "nothing at all")]) {
         let response = rig.admin.call(*number, &[]).await;
         let remark = format!(" request type {number} not supported");
@@ -373,7 +375,7 @@ const NONSENSE: [(&str, &str); 14] = [
 
 #[tokio::test]
 async fn every_code_is_answered_whatever_it_brings() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let codes = (1..=400).chain([513, 901, 907, 2001, 3001, 200_050, 200_151]);
     for number in codes {
         for request in [

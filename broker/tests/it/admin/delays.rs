@@ -1,11 +1,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use harness::{AdjustableClock, TestBroker, eventually};
 use protocol::message::RecordView;
 use protocol::request_code as code;
 
-use super::support::{AdjustableClock, TestCluster, property};
-use crate::support::until;
+use super::support::property;
 
 fn now_ms() -> i64 {
     i64::try_from(
@@ -25,7 +25,7 @@ fn position(id: &str) -> String {
 
 #[tokio::test]
 async fn a_delayed_message_arrives_on_time_and_unchanged() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     let properties = "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}u\u{2}DELAY\u{1}1\u{2}";
@@ -73,7 +73,7 @@ async fn a_delayed_message_arrives_on_time_and_unchanged() {
 
 #[tokio::test]
 async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 4).await;
     rig.admin.create_group("G").await;
     for delay in ["DELAY\u{1}1\u{2}", "TIMER_DELAY_MS\u{1}1000\u{2}"] {
@@ -90,7 +90,7 @@ async fn what_waits_for_a_queue_that_is_gone_by_then_is_delivered_to_another() {
 #[tokio::test]
 async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
     let rig =
-        TestCluster::start_with(|config| config.message_delay_level = "1s 2s".to_owned()).await;
+        TestBroker::start_with(|config| config.message_delay_level = "1s 2s".to_owned()).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
@@ -100,13 +100,14 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
         .produce("T", 0, "second", "DELAY\u{1}9\u{2}")
         .await;
     let directory = rig.stop().await;
-    let rig = TestCluster::start_in(directory, |config| {
-        config.message_delay_level = "1s 2s".to_owned()
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(|config| config.message_delay_level = "1s 2s".to_owned())
+        .start()
+        .await;
     let body = rig.admin.until_pulled("G", "T", 0, 1).await;
     assert_eq!(RecordView::parse(&body).unwrap().body, b"second");
-    until("both levels to be done", || {
+    eventually("both levels to be done", async || {
         rig.broker.state.schedule.progress() == [(1, 1, 1), (2, 1, 1)]
     })
     .await;
@@ -122,7 +123,7 @@ async fn what_waits_is_delivered_after_a_restart_and_nothing_twice() {
 
 #[tokio::test]
 async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     let (id, _) = rig
@@ -200,10 +201,13 @@ async fn a_returned_message_comes_again_later_and_ends_among_the_dead_letters() 
 async fn a_clock_that_is_set_holds_no_delayed_message() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let clock = Arc::new(AdjustableClock::default());
-    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |config| {
-        config.message_delay_level = "2s 2h".to_owned();
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .config(|config| {
+            config.message_delay_level = "2s 2h".to_owned();
+        })
+        .start()
+        .await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     // By the new clock this message is due in a day, but it only has to wait for its delay.

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use config::broker::FlushDiskType;
+use harness::{RecordingClient, TIMEOUT, TestBroker, eventually, free_port};
 use protocol::body::ConsumeType;
 use protocol::{RemotingCommand, message, request_code as code, response_code};
 use store::{Clock, Disk, RealDisk, SystemClock};
 
 use super::support::*;
-use crate::support::{TIMEOUT, metric, until};
+use crate::support::metric;
 
 const OVER_THE_BOUND: &str = "[PC_SYNCHRONIZED]broker busy, start flow control for a while";
 
@@ -50,21 +51,7 @@ impl Disk for FaultyDisk {
 }
 
 fn message_of(body: Vec<u8>) -> RemotingCommand {
-    let fields = [
-        ("a", "PG"),
-        ("b", "T"),
-        ("c", "TBW102"),
-        ("d", "4"),
-        ("e", "0"),
-        ("f", "0"),
-        ("g", "1700000000000"),
-        ("h", "7"),
-        ("i", ""),
-        ("j", "0"),
-        ("k", "false"),
-        ("m", "false"),
-    ];
-    request(code::SEND_MESSAGE_V2, &fields).with_body(body)
+    harness::send_request("T", 0, 4, "", &body)
 }
 
 async fn send(client: &RecordingClient, body: &str) -> RemotingCommand {
@@ -79,9 +66,9 @@ fn bodies(response: &RemotingCommand) -> Vec<String> {
 }
 
 /// Status line and body of a probe.
-async fn probe(port: i32, path: &str) -> String {
+async fn probe(port: u16, path: &str) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let address = ("127.0.0.1", u16::try_from(port).unwrap());
+    let address = ("127.0.0.1", port);
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: b\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -90,14 +77,9 @@ async fn probe(port: i32, path: &str) -> String {
     response
 }
 
-fn free_port() -> i32 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port().into()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_reads_much_from_disk_is_slowed_down() {
-    let rig = TestCluster::start_with(|config| {
+    let rig = TestBroker::start_with(|config| {
         // The ring in memory holds at least four of the largest messages.
         config.max_message_size = 64 << 10;
         config.access_message_in_memory_max_ratio = 0;
@@ -117,14 +99,10 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     admin.heartbeat(&push).await;
     // The limit is for 5 s, so on a slow machine more than two pulls may be needed.
     let pull_until = async |group: &str, reached: &dyn Fn(&RemotingCommand) -> bool| {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let response = admin.pull(group, "T", 0, 0).await;
-            if reached(&response) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{group} is never slowed down");
-        }
+        eventually(&format!("{group} is slowed down"), async || {
+            reached(&admin.pull(group, "T", 0, 0).await)
+        })
+        .await;
     };
     let count = |response: &RemotingCommand| message::records(&response.body).count();
     pull_until("push", &|response| {
@@ -185,9 +163,13 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
         let port = free_port();
         let change = |config: &mut broker::BrokerConfig| {
             config.flush_disk_type = FlushDiskType::SyncFlush;
-            config.http_port = port.try_into().unwrap();
+            config.http_port = port;
         };
-        let rig = TestCluster::start_on_disk(disk.clone(), change).await;
+        let rig = TestBroker::builder()
+            .disk(disk.clone())
+            .config(change)
+            .start()
+            .await;
         let good = send(&rig.admin, "good").await;
         assert_eq!(good.code, response_code::SUCCESS, "{:?}", good.remark);
         let metrics = probe(port, "/metrics").await;
@@ -202,7 +184,10 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
             let client = rig.client();
             waiting.spawn(async move { send(&client, &format!("lost {n}")).await });
         }
-        until("all wait", || rig.broker.state.acks.waiting() == WAITING).await;
+        eventually("all wait", async || {
+            rig.broker.state.acks.waiting() == WAITING
+        })
+        .await;
         if failing_sync {
             disk.sync.store(EIO, Ordering::SeqCst);
         } else {
@@ -251,7 +236,11 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
 
         disk.write.store(0, Ordering::SeqCst);
         disk.sync.store(0, Ordering::SeqCst);
-        let rig = TestCluster::start_in(rig.stop().await, change).await;
+        let rig = TestBroker::builder()
+            .directory(rig.stop().await)
+            .config(change)
+            .start()
+            .await;
         let next = send(&rig.admin, "next").await;
         assert_eq!(next.code, response_code::SUCCESS, "{:?}", next.remark);
         let found = bodies(&rig.admin.pull("G", "T", 0, 0).await);
@@ -264,7 +253,7 @@ async fn a_failed_disk_fails_who_waits_refuses_who_comes_and_a_restart_recovers(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() {
     let disk = Arc::new(FaultyDisk::default());
-    let rig = TestCluster::start_on_disk(disk.clone(), |_| {}).await;
+    let rig = TestBroker::builder().disk(disk.clone()).start().await;
     assert_eq!(
         send(&rig.admin, "before").await.code,
         response_code::SUCCESS
@@ -272,7 +261,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
     disk.write.store(ENOSPC, Ordering::SeqCst);
     let client = rig.client();
     let taken = tokio::spawn(async move { send(&client, "taken").await });
-    until("the disk is full", || {
+    eventually("the disk is full", async || {
         rig.broker.state.store.writable().is_err()
     })
     .await;
@@ -290,7 +279,7 @@ async fn a_full_disk_refuses_sends_until_there_is_room_and_keeps_what_it_took() 
     );
     disk.write.store(0, Ordering::SeqCst);
     assert_eq!(taken.await.unwrap().code, response_code::SUCCESS);
-    until("there is room", || {
+    eventually("there is room", async || {
         rig.broker.state.store.writable().is_ok()
     })
     .await;
@@ -306,14 +295,17 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
     const PER_CONNECTION: usize = 256 << 10;
     const IN_ALL: usize = 1 << 20;
     let disk = Arc::new(FaultyDisk::default());
-    let rig = TestCluster::start_on_disk(disk.clone(), |config| {
-        config.flush_disk_type = FlushDiskType::SyncFlush;
-        config.max_in_flight_bytes_per_connection = PER_CONNECTION as i64;
-        config.max_in_flight_bytes = IN_ALL as i64;
-        config.sync_flush_timeout = i32::MAX;
-        config.tail_ring_bytes = 8 << 20;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .disk(disk.clone())
+        .config(|config| {
+            config.flush_disk_type = FlushDiskType::SyncFlush;
+            config.max_in_flight_bytes_per_connection = PER_CONNECTION as i64;
+            config.max_in_flight_bytes = IN_ALL as i64;
+            config.sync_flush_timeout = i32::MAX;
+            config.tail_ring_bytes = 8 << 20;
+        })
+        .start()
+        .await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
     disk.sync.store(STALL, Ordering::SeqCst);
     let responses = Arc::new((AtomicUsize::new(0), AtomicUsize::new(0)));
@@ -345,7 +337,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         while responses.1.load(Ordering::SeqCst) == refused {
             let before = known();
             pile(&client, &mut sends);
-            until("it waits or is refused", || known() > before).await;
+            eventually("it waits or is refused", async || known() > before).await;
         }
         clients.push(client);
         let held =
@@ -361,7 +353,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
         let client = Arc::new(rig.client());
         let before = known();
         pile(&client, &mut sends);
-        until("it waits or is refused", || known() > before).await;
+        eventually("it waits or is refused", async || known() > before).await;
         clients.push(client);
     }
     let held = usize::try_from(rig.broker.state.acks.bytes_in_flight()).unwrap();
@@ -390,7 +382,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_all() {
 async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     const OLD: usize = 400;
     // Messages are small; otherwise the ring in memory would have to hold four large ones.
-    let rig = TestCluster::start_with(|config| config.max_message_size = 64 << 10).await;
+    let rig = TestBroker::start_with(|config| config.max_message_size = 64 << 10).await;
     let mut sends = tokio::task::JoinSet::new();
     let sender = Arc::new(rig.client());
     for _ in 0..OLD {
@@ -417,7 +409,10 @@ async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     for _ in 0..64 {
         assert!(rig.broker.state.pools.cold_reads.run(taken()));
     }
-    until("the readers hang", || hanging.load(Ordering::SeqCst) > 0).await;
+    eventually("the readers hang", async || {
+        hanging.load(Ordering::SeqCst) > 0
+    })
+    .await;
     let mut cold = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let reader = rig.client();
@@ -459,13 +454,17 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
     let directory = tempfile::tempdir().unwrap();
     // Half a day from now, so that it does not happen during the test.
     let delete_when = (u32::from(SystemClock.local_hour()) + 100 + 12) % 24;
-    let rig = TestCluster::start_ahead(directory, 100 * HOUR, |config| {
-        config.file_reserved_time = 99;
-        config.delete_when = format!("{delete_when:02}");
-        // Other files on this disk must not influence the test.
-        config.disk_max_used_space_ratio = 95;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock_ahead(100 * HOUR)
+        .config(|config| {
+            config.file_reserved_time = 99;
+            config.delete_when = format!("{delete_when:02}");
+            // Other files on this disk must not influence the test.
+            config.disk_max_used_space_ratio = 95;
+        })
+        .start()
+        .await;
     for n in 0..MESSAGES {
         let sent = rig.admin.send(message_of(vec![n as u8; 64 << 10])).await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
@@ -484,12 +483,10 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
             .wait_flushed(rig.broker.state.store.written(), TIMEOUT)
     );
     rig.admin.ok(code::DELETE_EXPIRED_COMMITLOG, &[]).await;
-    let deadline = Instant::now() + TIMEOUT;
-    let mut first = 0;
-    while first < MESSAGES as i64 / 2 {
-        assert!(Instant::now() < deadline, "the minimum stays at {first}");
-        first = min().await;
-    }
+    let first = eventually("the minimum offset moves", async || {
+        Some(min().await).filter(|first| *first >= MESSAGES as i64 / 2)
+    })
+    .await;
     let moved = rig.admin.pull("G", "T", 0, 0).await;
     assert_eq!(
         (moved.code, moved.remark.as_deref()),
@@ -517,7 +514,10 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
         .await;
     assert_eq!(oldest.ext("offset").unwrap().parse::<i64>().unwrap(), next);
     // The same after a restart.
-    let rig = TestCluster::start_in(rig.stop().await, |_| {}).await;
+    let rig = TestBroker::builder()
+        .directory(rig.stop().await)
+        .start()
+        .await;
     let moved = rig.admin.pull("G", "T", 0, 0).await;
     assert_eq!(
         moved
@@ -532,7 +532,7 @@ async fn what_retention_took_is_said_to_those_who_ask_for_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
-    let rig = TestCluster::start_with(|config| config.max_long_polls = 2).await;
+    let rig = TestBroker::start_with(|config| config.max_long_polls = 2).await;
     assert_eq!(send(&rig.admin, "first").await.code, response_code::SUCCESS);
     let poll = || {
         let client = rig.client();
@@ -552,7 +552,7 @@ async fn beyond_the_bound_of_long_polls_a_pull_is_answered_at_once() {
         async move { client.call(code::PULL_MESSAGE, &fields).await }
     };
     let waiting = [tokio::spawn(poll()), tokio::spawn(poll())];
-    until("two wait", || rig.broker.state.held.len() == 2).await;
+    eventually("two wait", async || rig.broker.state.held.len() == 2).await;
     assert_eq!(poll().await.code, response_code::PULL_NOT_FOUND);
     assert_eq!(
         send(&rig.admin, "second").await.code,

@@ -1,12 +1,13 @@
+use harness::{TestBroker, json_body};
 use protocol::{RemotingCommand, request_code as code, response_code};
 
-use super::support::{TestCluster, assert_recorded_shape, consumer, recorded, value};
+use super::support::{assert_recorded_shape, consumer, recorded};
 
 const QUEUE: [(&str, &str); 3] = [("consumerGroup", "G"), ("topic", "T"), ("queueId", "0")];
 
 #[tokio::test]
 async fn a_new_group_starts_where_nothing_is_skipped() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     // The end of an empty queue is its beginning.
     assert_eq!(
@@ -38,7 +39,7 @@ async fn a_new_group_starts_where_nothing_is_skipped() {
 
 #[tokio::test]
 async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let commit = |group, topic| {
         [
             ("consumerGroup", group),
@@ -75,7 +76,7 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
     let text =
         std::fs::read_to_string(directory.path().join("store/config/consumerOffset.json")).unwrap();
     assert!(text.contains(r#""T@G":{0:3}"#), "{text}");
-    let rig = TestCluster::start_in(directory, |_| {}).await;
+    let rig = TestBroker::builder().directory(directory).start().await;
     assert_eq!(
         rig.admin
             .ok(code::QUERY_CONSUMER_OFFSET, &QUEUE)
@@ -94,7 +95,7 @@ async fn offsets_are_committed_for_known_groups_and_topics_and_survive_a_restart
 
 #[tokio::test]
 async fn progress_of_a_group_in_the_recorded_shapes() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     for body in ["a", "b", "c"] {
         rig.admin.produce("T", 0, body, "").await;
@@ -113,7 +114,7 @@ async fn progress_of_a_group_in_the_recorded_shapes() {
         .ok(code::GET_CONSUME_STATS, &[("consumerGroup", "G")])
         .await;
     let (number, body) = recorded!(208);
-    assert_recorded_shape(number, body, &value(&stats));
+    assert_recorded_shape(number, body, &json_body(&stats));
     let raw = String::from_utf8(stats.body.to_vec()).unwrap();
     assert!(raw.contains(r#"{"brokerName":"broker-a","queueId":0,"topic":"T"}:{"brokerOffset":3,"consumerOffset":2,"lastTimestamp":1"#), "{raw}");
 
@@ -196,7 +197,7 @@ async fn progress_of_a_group_in_the_recorded_shapes() {
 
 #[tokio::test]
 async fn a_group_can_be_forbidden_to_read_a_topic() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     for topic in ["T", "U"] {
         rig.admin.create_topic(topic, 1).await;
     }
@@ -205,7 +206,7 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
     let heartbeat = RemotingCommand::request(code::HEART_BEAT).with_body(heartbeat);
     assert_eq!(rig.admin.send(heartbeat).await.code, response_code::SUCCESS);
     let pull = async || {
-        let pull = crate::support::pull("G", "T", 0, 0, "", 0).with_ext("sysFlag", "0");
+        let pull = harness::pull_request("G", "T", 0, 0, "", 0).with_ext("sysFlag", "0");
         rig.admin.send(pull).await
     };
     let readable = async |topic: &str, readable: &[(&str, &str)]| {
@@ -235,7 +236,7 @@ async fn a_group_can_be_forbidden_to_read_a_topic() {
 
 #[tokio::test]
 async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     for body in ["a", "b", "c"] {
@@ -330,7 +331,7 @@ async fn a_reset_reaches_the_next_pull_and_holds_off_commits_until_then() {
 
 #[tokio::test]
 async fn the_older_reset_goes_through_the_members() {
-    let rig = TestCluster::start_with(|config| config.use_server_side_reset_offset = false).await;
+    let rig = TestBroker::start_with(|config| config.use_server_side_reset_offset = false).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.produce("T", 0, "a", "").await;
     let reset = [
@@ -386,7 +387,7 @@ async fn the_older_reset_goes_through_the_members() {
 
 #[tokio::test]
 async fn offsets_by_time_and_limits_of_a_queue() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
     let at = |name, value| [("topic", "T"), ("queueId", "0"), (name, value)];
     assert_eq!(

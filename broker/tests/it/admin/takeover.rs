@@ -3,16 +3,15 @@
 //! overdue.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
+use harness::{TestBroker, eventually};
 use protocol::message::RecordView;
 use protocol::{json, request_code as code};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::support::{TestCluster, property};
-use crate::support::until;
+use super::support::property;
 
 /// The only message of this level was due two hours after it was sent.
 const OVERDUE_LEVEL: i32 = 18;
@@ -23,14 +22,10 @@ const BEYOND_THE_DELAY: Duration = Duration::from_secs(3 * 3600);
 pub(super) fn unpack(name: &str) -> (TempDir, PathBuf) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
     let directory = tempfile::tempdir().unwrap();
-    let unpacked = Command::new("tar")
-        .arg("-xJf")
-        .arg(fixtures.join(format!("{name}.tar.xz")))
-        .arg("-C")
-        .arg(directory.path())
-        .status()
-        .unwrap();
-    assert!(unpacked.success());
+    let compressed = std::fs::read(fixtures.join(format!("{name}.tar.xz"))).unwrap();
+    let mut archive = Vec::new();
+    lzma_rs::xz_decompress(&mut &compressed[..], &mut archive).unwrap();
+    tar::Archive::new(&archive[..]).unpack(&directory).unwrap();
     (directory, fixtures)
 }
 
@@ -41,10 +36,14 @@ async fn take_over(name: &str) {
     let files = &expected["config"];
     let root = directory.path().join(name);
     let in_place = root.display().to_string();
-    let rig = TestCluster::start_ahead(directory, BEYOND_THE_DELAY, |config| {
-        config.store_path_root_dir = in_place;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock_ahead(BEYOND_THE_DELAY)
+        .config(|config| {
+            config.store_path_root_dir = in_place;
+        })
+        .start()
+        .await;
 
     let offsets = &files["consumerOffset.json"]["offsetTable"];
     for (key, queues) in offsets.as_object().unwrap() {
@@ -91,7 +90,7 @@ async fn take_over(name: &str) {
         }
     }
 
-    until("the overdue message", || {
+    eventually("the overdue message", async || {
         rig.broker
             .state
             .schedule

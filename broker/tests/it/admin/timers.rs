@@ -1,17 +1,16 @@
 //! Messages with a delivery time of their own, on a clock that the tests set.
 
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::{AdjustableClock, TestBroker, eventually, send_request};
 use protocol::message::RecordView;
 use protocol::{json, request_code as code};
 use store::{Clock as _, SystemClock, TimerCheckpoint, UpstreamTimerFiles};
 use tempfile::TempDir;
 
-use super::support::{AdjustableClock, TestCluster, property};
-use crate::support::{message, until};
+use super::support::property;
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -20,7 +19,7 @@ fn seconds(seconds: u64) -> String {
 }
 
 /// Bodies of everything in a queue, in order.
-async fn bodies(rig: &TestCluster, topic: &str, queue: i32) -> Vec<String> {
+async fn bodies(rig: &TestBroker, topic: &str, queue: i32) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
         let offset = i64::try_from(bodies.len()).unwrap();
@@ -34,18 +33,18 @@ async fn bodies(rig: &TestCluster, topic: &str, queue: i32) -> Vec<String> {
     }
 }
 
-fn delivered(rig: &TestCluster, topic: &str, queue: i32) -> i64 {
+fn delivered(rig: &TestBroker, topic: &str, queue: i32) -> i64 {
     rig.broker.state.store.max_offset(topic, queue)
 }
 
 /// Everything that was sent is in the index.
-async fn indexed(rig: &TestCluster) {
+async fn indexed(rig: &TestBroker) {
     done_until(rig, i64::MIN).await;
 }
 
 /// The same, and the broker has noted that everything before this time is delivered.
-async fn done_until(rig: &TestCluster, time: i64) {
-    until("the progress", || {
+async fn done_until(rig: &TestBroker, time: i64) {
+    eventually("the progress", async || {
         let store = &rig.broker.state.store;
         let checkpoint = rig.broker.state.timers.encode_for_slaves().unwrap();
         let checkpoint = TimerCheckpoint::decode(&checkpoint).unwrap();
@@ -55,8 +54,8 @@ async fn done_until(rig: &TestCluster, time: i64) {
     .await;
 }
 
-async fn rig(clock: &Arc<AdjustableClock>) -> TestCluster {
-    let rig = TestCluster::start_with_clock(Arc::clone(clock), |_| {}).await;
+async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
+    let rig = TestBroker::builder().clock(Arc::clone(clock)).start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_group("G").await;
     rig
@@ -90,13 +89,16 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
             &format!("DELAY\u{1}1\u{2}{}", seconds(7200)),
         )
         .await;
-    until("the message with a level", || delivered(&rig, "T", 0) == 2).await;
+    eventually("the message with a level", async || {
+        delivered(&rig, "T", 0) == 2
+    })
+    .await;
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert_eq!(metrics["timingCount"]["T"]["count"], 3);
     for (n, body) in ["ms", "at", "sec"].into_iter().enumerate() {
         assert_eq!(bodies(&rig, "T", 1).await.len(), n, "{body} came early");
         clock.set_forward(HOUR + Duration::from_secs(2));
-        until(body, || delivered(&rig, "T", 1) == n as i64 + 1).await;
+        eventually(body, async || delivered(&rig, "T", 1) == n as i64 + 1).await;
     }
     assert_eq!(bodies(&rig, "T", 1).await, ["ms", "at", "sec"]);
     let response = rig.admin.pull("G", "T", 1, 1).await;
@@ -118,25 +120,31 @@ async fn a_message_arrives_when_its_time_has_come_and_not_before() {
 
 #[tokio::test]
 async fn times_that_cannot_be_kept_are_refused() {
-    let rig = TestCluster::start_with(|config| config.timer_max_delay_sec = 60).await;
+    let rig = TestBroker::start_with(|config| config.timer_max_delay_sec = 60).await;
     for (properties, expected) in [
         (seconds(61), 13),
         (seconds(60), 0),
         ("TIMER_DELAY_SEC\u{1}soon\u{2}".to_owned(), 13),
         (format!("TIMER_DEL_UNIQKEY\u{1}T+u\u{2}{}", seconds(0)), 13),
     ] {
-        let response = rig.admin.send(message("T", 0, 1, &properties, b"x")).await;
+        let response = rig
+            .admin
+            .send(send_request("T", 0, 1, &properties, b"x"))
+            .await;
         assert_eq!(
             response.code, expected,
             "{properties:?}: {:?}",
             response.remark
         );
     }
-    let to_wheel = message(store::TIMER_TOPIC, 0, 1, "", b"x");
+    let to_wheel = send_request(store::TIMER_TOPIC, 0, 1, "", b"x");
     assert_eq!(rig.admin.send(to_wheel).await.code, 16);
     rig.stop().await;
-    let rig = TestCluster::start_with(|config| config.timer_wheel_enable = false).await;
-    let response = rig.admin.send(message("T", 0, 1, &seconds(5), b"x")).await;
+    let rig = TestBroker::start_with(|config| config.timer_wheel_enable = false).await;
+    let response = rig
+        .admin
+        .send(send_request("T", 0, 1, &seconds(5), b"x"))
+        .await;
     let remark = "accurate timer message is not enabled, timerWheelEnable is false";
     assert_eq!(
         (response.code, response.remark.as_deref()),
@@ -159,7 +167,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
         let body = format!("{n}");
         let response = rig
             .admin
-            .send(message("T", 0, 2, &properties, body.as_bytes()))
+            .send(send_request("T", 0, 2, &properties, body.as_bytes()))
             .await;
         handles.push(response.ext("recallHandle").unwrap().to_owned());
     }
@@ -186,7 +194,7 @@ async fn a_recalled_message_never_comes_and_the_others_do() {
     assert_eq!(recall("T", "no handle").await, (604, None));
     assert_eq!(recall("T", &handles[1]).await, (0, Some("u1".to_owned())));
     clock.set_forward(HOUR + Duration::from_secs(2));
-    until("the others", || delivered(&rig, "T", 0) == 2).await;
+    eventually("the others", async || delivered(&rig, "T", 0) == 2).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["0", "2"]);
     assert_eq!(recall("T", &handles[2]).await, (604, None), "past");
     rig.stop().await;
@@ -212,7 +220,7 @@ async fn no_message_is_missed_while_others_arrive() {
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert_eq!(metrics["timingCount"]["T"]["count"], CLIENTS * MESSAGES);
     clock.set_forward(HOUR + Duration::from_secs(2));
-    until("all of them", || {
+    eventually("all of them", async || {
         delivered(&rig, "T", 0) == CLIENTS * MESSAGES
     })
     .await;
@@ -220,16 +228,23 @@ async fn no_message_is_missed_while_others_arrive() {
 }
 
 /// The directory of a running broker, as `kill -9` leaves it.
-fn as_killed(rig: &TestCluster) -> TempDir {
+fn as_killed(rig: &TestBroker) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    let copied = Command::new("cp")
-        .args(["-r", "--sparse=always"])
-        .arg(rig.directory.path().join("store"))
-        .arg(copy.path())
-        .status()
-        .unwrap();
-    assert!(copied.success());
+    copy_directory(rig.directory.path(), copy.path());
     copy
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy_directory(&from, &to);
+        } else if let Err(error) = std::fs::copy(from, to) {
+            // The broker may have renamed a temporary file meanwhile.
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+        }
+    }
 }
 
 #[tokio::test]
@@ -249,8 +264,15 @@ async fn a_restart_and_a_kill_lose_nothing_and_deliver_nothing_twice() {
     let stopped = rig.stop().await;
     let all: Vec<String> = (0..200).map(|n| n.to_string()).collect();
     for directory in [killed, stopped] {
-        let rig = TestCluster::start_ahead(directory, 3 * HOUR, |_| {}).await;
-        until("the second hundred", || delivered(&rig, "T", 0) >= 200).await;
+        let rig = TestBroker::builder()
+            .directory(directory)
+            .clock_ahead(3 * HOUR)
+            .start()
+            .await;
+        eventually("the second hundred", async || {
+            delivered(&rig, "T", 0) >= 200
+        })
+        .await;
         indexed(&rig).await;
         assert_eq!(bodies(&rig, "T", 0).await, all);
         rig.stop().await;
@@ -263,16 +285,20 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
     let rig = rig(&clock).await;
     rig.admin.produce("T", 0, "first", &seconds(60)).await;
     clock.set_forward(2 * HOUR);
-    until("the first", || delivered(&rig, "T", 0) == 1).await;
+    eventually("the first", async || delivered(&rig, "T", 0) == 1).await;
     clock.set_back(2 * HOUR);
     rig.admin.produce("T", 0, "second", &seconds(3600)).await;
     rig.admin.produce("T", 1, "witness", &seconds(1)).await;
-    until("a message behind it", || delivered(&rig, "T", 1) == 1).await;
+    eventually("a message behind it", async || delivered(&rig, "T", 1) == 1).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["first"]);
     clock.set_forward(HOUR + Duration::from_secs(2));
-    until("the second", || delivered(&rig, "T", 0) == 2).await;
+    eventually("the second", async || delivered(&rig, "T", 0) == 2).await;
     let directory = rig.stop().await;
-    let rig = TestCluster::start_ahead(directory, 4 * HOUR, |_| {}).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock_ahead(4 * HOUR)
+        .start()
+        .await;
     indexed(&rig).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["first", "second"]);
     rig.stop().await;
@@ -281,11 +307,14 @@ async fn a_clock_that_was_ahead_lets_no_message_come_early() {
 #[tokio::test]
 async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
     let clock = Arc::new(AdjustableClock::default());
-    let rig = TestCluster::start_with_clock(Arc::clone(&clock), |config| {
-        config.mapped_file_size_commit_log = 64 << 10;
-        config.clean_resource_interval = 10;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .config(|config| {
+            config.mapped_file_size_commit_log = 64 << 10;
+            config.clean_resource_interval = 10;
+        })
+        .start()
+        .await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     for n in 0..5 {
@@ -301,13 +330,13 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
         .state
         .update_config(|config| config.file_reserved_time = 0);
     let store = Arc::clone(&rig.broker.state.store);
-    until("the files to go", || {
+    eventually("the files to go", async || {
         store.delete_expired_now();
         store.min_phy_offset() >= 128 << 10
     })
     .await;
     clock.set_forward(3 * HOUR);
-    until("what waited", || delivered(&rig, "T", 0) == 5).await;
+    eventually("what waited", async || delivered(&rig, "T", 0) == 5).await;
     indexed(&rig).await;
     assert_eq!(bodies(&rig, "T", 0).await, ["0", "1", "2", "3", "4"]);
     rig.stop().await;
@@ -317,16 +346,7 @@ async fn a_log_file_goes_when_what_waits_in_it_is_copied() {
 /// earlier slot.
 #[tokio::test]
 async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_back() {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("store/tests/fixtures");
-    let directory = tempfile::tempdir().unwrap();
-    let unpacked = Command::new("tar")
-        .arg("-xJf")
-        .arg(fixtures.join("5.3.3-timers.tar.xz"))
-        .arg("-C")
-        .arg(directory.path())
-        .status()
-        .unwrap();
-    assert!(unpacked.success());
+    let (directory, _) = super::takeover::unpack("5.3.3-timers");
     let root = directory.path().join("5.3.3-timers");
     std::fs::rename(&root, directory.path().join("store")).unwrap();
     let root = directory.path().join("store");
@@ -334,13 +354,17 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     const TWO_DAYS_LATER: i64 = 1_797_550_880_000 + 2 * 86_400_000;
     let clock = Arc::new(AdjustableClock::default());
     clock.set(TWO_DAYS_LATER - SystemClock.now_ms());
-    let rig = TestCluster::start_in_with_clock(directory, Arc::clone(&clock), |_| {}).await;
-    let count = |rig: &TestCluster| {
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(Arc::clone(&clock))
+        .start()
+        .await;
+    let count = |rig: &TestBroker| {
         (0..4)
             .map(|queue| delivered(rig, "timed", queue))
             .sum::<i64>()
     };
-    until("the overdue ones", || count(&rig) == 25).await;
+    eventually("the overdue ones", async || count(&rig) == 25).await;
     indexed(&rig).await;
     let metrics = rig.admin.ok_json(code::GET_TIMER_METRICS, &[]).await;
     assert_eq!(metrics["timingCount"]["timed"]["count"], 1);
@@ -364,8 +388,12 @@ async fn what_waits_in_a_store_of_5_3_3_is_delivered_once_and_the_rest_handed_ba
     assert_eq!(left, [(1_797_766_880_000, 7930)]);
 
     clock.set_forward(12 * HOUR);
-    let rig = TestCluster::start_in_with_clock(directory, clock, |_| {}).await;
-    until("the last one", || count(&rig) == 26).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(clock)
+        .start()
+        .await;
+    eventually("the last one", async || count(&rig) == 26).await;
     indexed(&rig).await;
     assert_eq!(
         bodies(&rig, "timed", 0).await.last().unwrap(),

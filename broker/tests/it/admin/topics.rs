@@ -1,19 +1,19 @@
+use harness::{TestBroker, json_body, request, send_request};
 use protocol::{request_code as code, response_code};
 
-use super::support::{TestCluster, assert_recorded_shape, consumer, recorded, request, value};
-use crate::support::message;
+use super::support::{assert_recorded_shape, consumer, recorded};
 
 /// A namespace is a part of the names, for clients that set one. Newer clients send it in fields of
 /// its own, and the names without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_with_a_namespace_are_names_like_others() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let admin = &rig.admin;
     admin.heartbeat(&consumer("c", "ns%G", &["ns%T"])).await;
     let topics = rig.broker.state.metadata.topics.table();
     assert!(topics.get("%RETRY%ns%G").is_some());
     for (topic, group) in [("ns%T", "ns%G"), ("T", "G")] {
-        let sent = message(topic, 0, 1, "", b"x")
+        let sent = send_request(topic, 0, 1, "", b"x")
             .with_ext("nsd", "true")
             .with_ext("ns", "other");
         assert_eq!(admin.send(sent).await.code, response_code::SUCCESS);
@@ -27,13 +27,13 @@ async fn names_with_a_namespace_are_names_like_others() {
 async fn topics_of_clients_in_unit_mode_are_marked() {
     const UNIT: i32 = 1;
     const UNIT_SUBSCRIPTION: i32 = 2;
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let mut heartbeat = consumer("c", "G", &["T"]);
     heartbeat.consumer_data_set[0].unit_mode = true;
     rig.admin.heartbeat(&heartbeat).await;
     for topic in ["T", "%RETRY%H"] {
         rig.admin.create_group("H").await;
-        let sent = message(topic, 0, 1, "", b"x").with_ext("k", "true");
+        let sent = send_request(topic, 0, 1, "", b"x").with_ext("k", "true");
         assert_eq!(rig.admin.send(sent).await.code, response_code::SUCCESS);
     }
     let topics = rig.broker.state.metadata.topics.table();
@@ -50,7 +50,7 @@ async fn topics_of_clients_in_unit_mode_are_marked() {
 
 #[tokio::test]
 async fn a_topic_is_created_changed_listed_and_deleted() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let admin = &rig.admin;
     admin.create_topic("T", 4).await;
     let topic = admin
@@ -90,7 +90,7 @@ async fn a_topic_is_created_changed_listed_and_deleted() {
 
 #[tokio::test]
 async fn bad_and_system_topics_are_refused_with_the_recorded_remark() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let update = |topic: &'static str| {
         request(
             code::UPDATE_AND_CREATE_TOPIC,
@@ -134,7 +134,7 @@ async fn bad_and_system_topics_are_refused_with_the_recorded_remark() {
 
 #[tokio::test]
 async fn a_list_of_topics_changes_attributes_as_a_single_topic_does() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let update = async |queues: i32, attributes: &str| {
         let list = format!(
             r#"{{"topicConfigList":[{{"topicName":"C","readQueueNums":{queues},"attributes":{attributes}}}]}}"#
@@ -162,7 +162,7 @@ async fn a_list_of_topics_changes_attributes_as_a_single_topic_does() {
 
 #[tokio::test]
 async fn lists_of_topics_are_taken_whole_or_not_at_all() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let list = |name: &str| {
         format!(
             r#"{{"topicConfigList":[{{"topicName":"L1","perm":6,"readQueueNums":2,"writeQueueNums":2}},{{"topicName":"{name}","attributes":null}}]}}"#
@@ -217,7 +217,7 @@ async fn lists_of_topics_are_taken_whole_or_not_at_all() {
 
 #[tokio::test]
 async fn statistics_and_entries_of_a_topic() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 2).await;
     for body in ["a", "b", "c"] {
         rig.admin.produce("T", 1, body, "TAGS\u{1}TagA\u{2}").await;
@@ -227,7 +227,7 @@ async fn statistics_and_entries_of_a_topic() {
         .ok(code::GET_TOPIC_STATS_INFO, &[("topic", "T")])
         .await;
     let (number, body) = recorded!(202);
-    assert_recorded_shape(number, body, &value(&stats));
+    assert_recorded_shape(number, body, &json_body(&stats));
     let raw = String::from_utf8(stats.body.to_vec()).unwrap();
     assert!(
         raw.contains(
@@ -276,7 +276,7 @@ async fn statistics_and_entries_of_a_topic() {
 
 #[tokio::test]
 async fn groups_are_created_listed_and_deleted() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     let admin = &rig.admin;
     let body = r#"{"brokerId":0,"consumeBroadcastEnable":false,"consumeEnable":true,"consumeFromMinEnable":false,"groupName":"G","notifyConsumerIdsChangedEnable":true,"retryMaxTimes":5,"retryQueueNums":2,"whichBrokerWhenConsumeSlowly":1}"#;
     assert_eq!(

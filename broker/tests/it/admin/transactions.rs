@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
+use harness::{
+    AdjustableClock, RecordingClient, TestBroker, eventually, request, send_request, small_config,
+    start_broker,
+};
 use protocol::message::RecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
 
-use super::support::{AdjustableClock, RecordingClient, TestCluster, producer, property, request};
+use super::support::{producer, property};
 use super::takeover::unpack;
 use crate::ha::support::{level, points_at};
-use crate::support::{message, small, start, until};
 
 const COMMIT: &str = "8";
 const ROLLBACK: &str = "12";
@@ -51,43 +54,45 @@ impl HalfMessageRef {
     }
 }
 
-impl RecordingClient {
-    async fn prepare(&self, body: &str, more: &str) -> HalfMessageRef {
-        HalfMessageRef::of_send(&self.send(half_message(body, more)).await)
-    }
+async fn prepare(client: &RecordingClient, body: &str, more: &str) -> HalfMessageRef {
+    HalfMessageRef::of_send(&client.send(half_message(body, more)).await)
+}
 
-    async fn end(&self, half: &HalfMessageRef, decision: &str) -> RemotingCommand {
-        self.send(end_request(half, decision)).await
-    }
+async fn try_end_transaction(
+    client: &RecordingClient,
+    half: &HalfMessageRef,
+    decision: &str,
+) -> RemotingCommand {
+    client.send(end_request(half, decision)).await
+}
 
-    async fn ended(&self, half: &HalfMessageRef, decision: &str) {
-        let response = self.end(half, decision).await;
-        assert_eq!(
-            response.code,
-            response_code::SUCCESS,
-            "{:?}",
-            response.remark
-        );
-        assert!(response.ext_fields.is_empty());
-    }
+async fn end_transaction(client: &RecordingClient, half: &HalfMessageRef, decision: &str) {
+    let response = try_end_transaction(client, half, decision).await;
+    assert_eq!(
+        response.code,
+        response_code::SUCCESS,
+        "{:?}",
+        response.remark
+    );
+    assert!(response.ext_fields.is_empty());
+}
 
-    async fn end_of(&self, topic: &str) -> i64 {
-        let fields = [("topic", topic), ("queueId", "0")];
-        let response = self.ok(code::GET_MAX_OFFSET, &fields).await;
-        response.ext("offset").unwrap().parse().unwrap()
-    }
+async fn max_offset(client: &RecordingClient, topic: &str) -> i64 {
+    let fields = [("topic", topic), ("queueId", "0")];
+    let response = client.ok(code::GET_MAX_OFFSET, &fields).await;
+    response.ext("offset").unwrap().parse().unwrap()
+}
 
-    /// Registers this client as a producer. It receives requests but does not answer them by
-    /// itself.
-    async fn join(&self) {
-        self.heartbeat(&producer("p", "P")).await;
-    }
+/// Registers this client as a producer. It receives requests but does not answer them by
+/// itself.
+async fn register_producer(client: &RecordingClient) {
+    client.heartbeat(&producer("p", "P")).await;
+}
 
-    async fn body_at(&self, topic: &str, offset: i64) -> String {
-        let bytes = self.until_pulled("G", topic, 0, offset).await;
-        let record = RecordView::parse(&bytes).unwrap();
-        String::from_utf8(record.body.to_vec()).unwrap()
-    }
+async fn body_at(client: &RecordingClient, topic: &str, offset: i64) -> String {
+    let bytes = client.until_pulled("G", topic, 0, offset).await;
+    let record = RecordView::parse(&bytes).unwrap();
+    String::from_utf8(record.body.to_vec()).unwrap()
 }
 
 /// A half message with the current time, because messages older than `fileReservedTime` are given
@@ -96,7 +101,7 @@ fn half_message(body: &str, more: &str) -> RemotingCommand {
     let properties = format!(
         "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}{more}"
     );
-    message("T", 0, 1, &properties, body.as_bytes())
+    send_request("T", 0, 1, &properties, body.as_bytes())
         .with_ext("f", "4")
         .with_ext("g", SystemClock.now_ms().to_string())
 }
@@ -121,8 +126,8 @@ fn often(config: &mut BrokerConfig) {
     config.transaction_check_max = i32::MAX;
 }
 
-async fn rig(change: impl FnOnce(&mut BrokerConfig)) -> TestCluster {
-    let rig = TestCluster::start_with(change).await;
+async fn rig(change: impl FnOnce(&mut BrokerConfig)) -> TestBroker {
+    let rig = TestBroker::start_with(change).await;
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
     rig
@@ -135,13 +140,13 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     let sent = admin.send(half_message("first", "")).await;
     assert_eq!(sent.ext("transactionId"), Some("Ufirst"));
     let first = HalfMessageRef::of_send(&sent);
-    let second = admin.prepare("second", "").await;
-    let third = admin.prepare("third", "").await;
+    let second = prepare(admin, "second", "").await;
+    let third = prepare(admin, "third", "").await;
     assert_eq!((&*first.queue_offset, &*third.queue_offset), ("0", "2"));
-    assert_eq!(admin.end_of("T").await, 0);
-    admin.ended(&second, ROLLBACK).await;
-    admin.ended(&third, UNKNOWN).await;
-    admin.ended(&first, COMMIT).await;
+    assert_eq!(max_offset(admin, "T").await, 0);
+    end_transaction(admin, &second, ROLLBACK).await;
+    end_transaction(admin, &third, UNKNOWN).await;
+    end_transaction(admin, &first, COMMIT).await;
 
     let bytes = admin.until_pulled("G", "T", 0, 0).await;
     let record = RecordView::parse(&bytes).unwrap();
@@ -174,7 +179,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
 
     // 4.9 reads one offset from each op message.
     for (offset, finished) in [(0, "1"), (1, "0")] {
-        let body = admin.body_at("RMQ_SYS_TRANS_OP_HALF_TOPIC", offset).await;
+        let body = body_at(admin, "RMQ_SYS_TRANS_OP_HALF_TOPIC", offset).await;
         assert_eq!(body, finished);
     }
     let open = &rig.broker.state.half_messages;
@@ -186,7 +191,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
 async fn decisions_about_another_message_are_refused_as_upstream_does() {
     let rig = rig(|_| {}).await;
     let admin = &rig.admin;
-    let half = admin.prepare("x", "").await;
+    let half = prepare(admin, "x", "").await;
     let (plain, _) = admin.produce("T", 0, "plain", "PGROUP\u{1}P\u{2}").await;
     let other = |queue_offset: &str, position: &str| HalfMessageRef {
         queue_offset: queue_offset.to_owned(),
@@ -204,7 +209,7 @@ async fn decisions_about_another_message_are_refused_as_upstream_does() {
             "The transaction state table offset wrong",
         ),
     ] {
-        let refused = admin.end(&half, decision).await;
+        let refused = try_end_transaction(admin, &half, decision).await;
         let refused = (refused.code, refused.remark.unwrap_or_default());
         assert_eq!(refused, (response_code::SYSTEM_ERROR, why.to_owned()));
     }
@@ -216,9 +221,9 @@ async fn decisions_about_another_message_are_refused_as_upstream_does() {
     ];
     let refused = admin.call(code::END_TRANSACTION, &fields).await;
     assert_eq!(refused.remark.as_deref(), Some("The producer group wrong"));
-    let refused = admin.end(&half, "7").await;
+    let refused = try_end_transaction(admin, &half, "7").await;
     assert_eq!(refused.code, response_code::SYSTEM_ERROR);
-    assert_eq!(admin.end_of("T").await, 1);
+    assert_eq!(max_offset(admin, "T").await, 1);
 
     let fields = [("rejectTransactionMessage", "true")];
     let body = fields
@@ -229,7 +234,7 @@ async fn decisions_about_another_message_are_refused_as_upstream_does() {
     let refused = admin.send(half_message("y", "")).await;
     assert_eq!(refused.code, response_code::NO_PERMISSION);
     // Half messages that were accepted before can still be committed.
-    admin.ended(&half, COMMIT).await;
+    end_transaction(admin, &half, COMMIT).await;
     rig.stop().await;
 }
 
@@ -237,8 +242,8 @@ async fn decisions_about_another_message_are_refused_as_upstream_does() {
 async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once() {
     let rig = rig(often).await;
     let admin = &rig.admin;
-    admin.join().await;
-    let first = admin.prepare("x", "").await;
+    register_producer(admin).await;
+    let first = prepare(admin, "x", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;
     let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
     for (at, request) in requests.iter().enumerate() {
@@ -261,23 +266,27 @@ async fn a_producer_is_asked_until_it_knows_and_what_it_says_twice_counts_once()
         HalfMessageRef::of_question(&requests[1]),
         first.clone(),
     ] {
-        admin.ended(&half, COMMIT).await;
+        end_transaction(admin, &half, COMMIT).await;
     }
-    assert_eq!(admin.end_of("T").await, 1);
+    assert_eq!(max_offset(admin, "T").await, 1);
     let state = &rig.broker.state;
     let end = || state.store.max_offset("RMQ_SYS_TRANS_HALF_TOPIC", 0);
-    until("no copy is open", || {
+    eventually("no copy is open", async || {
         state.half_messages.open(0, end(), 1).is_empty()
     })
     .await;
 
     // The decision must also be known after a restart.
     let directory = rig.stop().await;
-    let rig = TestCluster::start_in(directory, often).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(often)
+        .start()
+        .await;
     for half in [HalfMessageRef::of_question(&requests[1]), first] {
-        rig.admin.ended(&half, COMMIT).await;
+        end_transaction(&rig.admin, &half, COMMIT).await;
     }
-    assert_eq!(rig.admin.end_of("T").await, 1);
+    assert_eq!(max_offset(&rig.admin, "T").await, 1);
     rig.stop().await;
 }
 
@@ -287,13 +296,13 @@ async fn every_producer_of_the_group_is_asked_in_its_turn() {
     let rig = rig(often).await;
     let clients = [rig.client(), rig.client(), rig.client()];
     for client in &clients {
-        client.join().await;
+        register_producer(client).await;
     }
     for body in ["x", "y"] {
-        rig.admin.prepare(body, "").await;
+        prepare(&rig.admin, body, "").await;
     }
     for client in &clients {
-        until("both questions", || {
+        eventually("both questions", async || {
             let requests = client.asked(code::CHECK_TRANSACTION_STATE);
             let asked = |id| {
                 requests
@@ -310,26 +319,28 @@ async fn every_producer_of_the_group_is_asked_in_its_turn() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_half_messages_are_decided_after_a_restart() {
     let rig = rig(|_| {}).await;
-    let done = rig.admin.prepare("done", "").await;
-    let late = rig.admin.prepare("late", "").await;
-    rig.admin.prepare("asked", "").await;
-    rig.admin.ended(&done, ROLLBACK).await;
+    let done = prepare(&rig.admin, "done", "").await;
+    let late = prepare(&rig.admin, "late", "").await;
+    prepare(&rig.admin, "asked", "").await;
+    end_transaction(&rig.admin, &done, ROLLBACK).await;
     let directory = rig.stop().await;
-    let rig = TestCluster::start_in(directory, often).await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(often)
+        .start()
+        .await;
     // The producer commits without noticing the restart.
-    rig.admin.ended(&late, COMMIT).await;
-    assert_eq!(rig.admin.body_at("T", 0).await, "late");
-    rig.admin.join().await;
+    end_transaction(&rig.admin, &late, COMMIT).await;
+    assert_eq!(body_at(&rig.admin, "T", 0).await, "late");
+    register_producer(&rig.admin).await;
     rig.admin
         .until_asked(code::CHECK_TRANSACTION_STATE, 1)
         .await;
     let request = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
     assert_eq!(request.ext("transactionId"), Some("Uasked"));
-    rig.admin
-        .ended(&HalfMessageRef::of_question(request), COMMIT)
-        .await;
-    assert_eq!(rig.admin.body_at("T", 1).await, "asked");
-    assert_eq!(rig.admin.end_of("T").await, 2);
+    end_transaction(&rig.admin, &HalfMessageRef::of_question(request), COMMIT).await;
+    assert_eq!(body_at(&rig.admin, "T", 1).await, "asked");
+    assert_eq!(max_offset(&rig.admin, "T").await, 2);
     rig.stop().await;
 }
 
@@ -342,7 +353,7 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     .await;
     let admin = &rig.admin;
     // As in upstream, checks are also counted while no producer is connected.
-    let first = admin.prepare("x", "").await;
+    let first = prepare(admin, "x", "").await;
     let bytes = admin
         .until_pulled("G", "TRANS_CHECK_MAX_TIME_TOPIC", 0, 0)
         .await;
@@ -351,7 +362,7 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     let times = property(&given_up, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("2"));
 
-    admin.join().await;
+    register_producer(admin).await;
     let id = given_up.message_id().to_string();
     let resume = [
         ("msgId", id.as_str()),
@@ -363,12 +374,10 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
     let record = RecordView::parse(&request.body).unwrap();
     let times = property(&record, "TRANSACTION_CHECK_TIMES");
     assert_eq!(times.as_deref(), Some("1"));
-    admin
-        .ended(&HalfMessageRef::of_question(request), COMMIT)
-        .await;
-    admin.ended(&first, COMMIT).await;
-    assert_eq!(admin.body_at("T", 0).await, "x");
-    assert_eq!(admin.end_of("T").await, 1);
+    end_transaction(admin, &HalfMessageRef::of_question(request), COMMIT).await;
+    end_transaction(admin, &first, COMMIT).await;
+    assert_eq!(body_at(admin, "T", 0).await, "x");
+    assert_eq!(max_offset(admin, "T").await, 1);
 
     let refused = admin.call(code::RESUME_CHECK_HALF_MESSAGE, &resume).await;
     assert_eq!(refused.code, response_code::SYSTEM_ERROR);
@@ -378,14 +387,21 @@ async fn what_was_asked_for_too_often_can_be_resumed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
     let clock = Arc::new(AdjustableClock::default());
-    let rig = TestCluster::start_with_clock(Arc::clone(&clock), often).await;
+    let rig = TestBroker::builder()
+        .clock(Arc::clone(&clock))
+        .config(often)
+        .start()
+        .await;
     let admin = &rig.admin;
     admin.create_topic("T", 1).await;
-    admin.join().await;
-    admin
-        .prepare("immune", "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}3600\u{2}")
-        .await;
-    admin.prepare("other", "").await;
+    register_producer(admin).await;
+    prepare(
+        admin,
+        "immune",
+        "CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}3600\u{2}",
+    )
+    .await;
+    prepare(admin, "other", "").await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 3).await;
     let asked = |id: &str| {
         let requests = admin.asked(code::CHECK_TRANSACTION_STATE);
@@ -395,17 +411,17 @@ async fn a_half_message_with_an_immunity_of_its_own_holds_up_no_other() {
     };
     assert!(!asked("Uimmune"));
     clock.set_forward(HOUR);
-    until("its time is over", || asked("Uimmune")).await;
+    eventually("its time is over", async || asked("Uimmune")).await;
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_committed_message_may_still_be_delayed() {
     let rig = rig(|_| {}).await;
-    let half = rig.admin.prepare("later", "DELAY\u{1}1\u{2}").await;
-    rig.admin.ended(&half, COMMIT).await;
-    assert_eq!(rig.admin.end_of("T").await, 0);
-    assert_eq!(rig.admin.body_at("T", 0).await, "later");
+    let half = prepare(&rig.admin, "later", "DELAY\u{1}1\u{2}").await;
+    end_transaction(&rig.admin, &half, COMMIT).await;
+    assert_eq!(max_offset(&rig.admin, "T").await, 0);
+    assert_eq!(body_at(&rig.admin, "T", 0).await, "later");
     rig.stop().await;
 }
 
@@ -413,20 +429,20 @@ async fn a_committed_message_may_still_be_delayed() {
 async fn a_slave_that_becomes_the_master_goes_on_with_them() {
     let rig = rig(|_| {}).await;
     let directory = tempfile::tempdir().unwrap();
-    let slave = start(BrokerConfig {
+    let slave = start_broker(BrokerConfig {
         broker_cluster_name: BrokerConfig::default().broker_cluster_name,
         broker_name: "broker-a".to_owned(),
         broker_role: BrokerRole::Slave,
         broker_id: 1,
         slave_sync_interval_ms: 20,
-        ..small(&directory.path().join("store"))
+        ..small_config(&directory.path().join("store"))
     })
     .await;
     points_at(&slave, &rig.broker);
-    let done = rig.admin.prepare("done", "").await;
-    rig.admin.ended(&done, COMMIT).await;
-    rig.admin.prepare("open", "").await;
-    until("the slave has all of it", || {
+    let done = prepare(&rig.admin, "done", "").await;
+    end_transaction(&rig.admin, &done, COMMIT).await;
+    prepare(&rig.admin, "open", "").await;
+    eventually("the slave has all of it", async || {
         level(&rig.broker, &slave) && slave.state.metadata.topics.get("T").is_some()
     })
     .await;
@@ -436,18 +452,20 @@ async fn a_slave_that_becomes_the_master_goes_on_with_them() {
     rig.stop().await;
     slave.shutdown().await;
 
-    let rig = TestCluster::start_in(directory, often).await;
-    rig.admin.ended(&done, COMMIT).await;
-    rig.admin.join().await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .config(often)
+        .start()
+        .await;
+    end_transaction(&rig.admin, &done, COMMIT).await;
+    register_producer(&rig.admin).await;
     rig.admin
         .until_asked(code::CHECK_TRANSACTION_STATE, 1)
         .await;
     let request = &rig.admin.asked(code::CHECK_TRANSACTION_STATE)[0];
     assert_eq!(request.ext("msgId"), Some("Uopen"));
-    rig.admin
-        .ended(&HalfMessageRef::of_question(request), COMMIT)
-        .await;
-    assert_eq!(rig.admin.end_of("T").await, 2);
+    end_transaction(&rig.admin, &HalfMessageRef::of_question(request), COMMIT).await;
+    assert_eq!(max_offset(&rig.admin, "T").await, 2);
     rig.stop().await;
 }
 
@@ -461,11 +479,15 @@ async fn take_over(name: &str) {
     let clock = Arc::new(AdjustableClock::default());
     let since = u64::try_from(SystemClock.now_ms() - WRITTEN_MS).unwrap();
     clock.set_back(Duration::from_millis(since));
-    let rig = TestCluster::start_in_with_clock(directory, clock, |config| {
-        often(config);
-        config.store_path_root_dir = root;
-    })
-    .await;
+    let rig = TestBroker::builder()
+        .directory(directory)
+        .clock(clock)
+        .config(|config| {
+            often(config);
+            config.store_path_root_dir = root;
+        })
+        .start()
+        .await;
     let admin = &rig.admin;
     admin.heartbeat(&producer("p", "store-txproducer")).await;
     admin.until_asked(code::CHECK_TRANSACTION_STATE, 2).await;

@@ -1,9 +1,10 @@
 //! What a broker still holds for consumers, as the operator asks before it removes a group.
 
+use harness::{RecordingClient, TestBroker};
 use protocol::{request_code as code, response_code};
 use serde_json::{Value, json};
 
-use super::support::{RecordingClient, TestCluster, consumer};
+use super::support::consumer;
 
 /// A master that has just started first has to read which messages are delayed and which
 /// transactions are open.
@@ -24,7 +25,7 @@ fn one(group: &str, messages: i64, online: bool) -> Value {
 
 #[tokio::test]
 async fn what_consumers_have_not_read_is_told_with_their_groups() {
-    let rig = TestCluster::start().await;
+    let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 2).await;
     rig.admin.create_topic("nobody", 1).await;
     let empty = unread(&rig.admin).await;
@@ -65,7 +66,7 @@ async fn what_consumers_have_not_read_is_told_with_their_groups() {
 
 #[tokio::test]
 async fn a_slave_leaves_the_answer_to_its_master() {
-    let rig = TestCluster::start_with(|config| {
+    let rig = TestBroker::start_with(|config| {
         config.broker_id = 1;
         config.broker_role = config::broker::BrokerRole::Slave;
     })

@@ -1,6 +1,7 @@
 //! A slave gets its master's whole log, wherever it begins.
 
 use broker::BrokerConfig;
+use harness::{eventually, start_broker};
 use protocol::response_code::SUCCESS;
 
 use super::support::*;
@@ -9,22 +10,22 @@ use crate::support::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_copies_the_log_from_its_begin_and_what_follows() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let client = TestClient::of(&master);
     for n in 0..200 {
         client.sent(&format!("before {n}"), SUCCESS).await;
     }
-    let slave = start(slave(dir.path(), 1)).await;
+    let slave = start_broker(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    until("the slave has everything", || level(&master, &slave)).await;
+    eventually("the slave has everything", async || level(&master, &slave)).await;
     for n in 0..200 {
         client.sent(&format!("after {n}"), SUCCESS).await;
     }
-    until("the slave has the rest", || level(&master, &slave)).await;
+    eventually("the slave has the rest", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
     assert_eq!(client.bodies(0).await.len(), 400);
-    until("the slave is ready", || {
+    eventually("the slave is ready", async || {
         broker::ha::ready(&slave.state).is_ok()
     })
     .await;
@@ -42,7 +43,7 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
         ha_catch_up_bytes_per_second: 20 << 20,
         ..master(dir.path(), "ASYNC_MASTER")
     };
-    let master = start(config).await;
+    let master = start_broker(config).await;
     let client = TestClient::of(&master);
     let body = "x".repeat(8_000);
     let fill = async |to: u64| {
@@ -56,17 +57,20 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
         "the begin is on disk only"
     );
     let config = slave(dir.path(), 1);
-    let slave = start(config.clone()).await;
+    let slave = start_broker(config.clone()).await;
     points_at(&slave, &master);
-    until("the slave has everything", || level(&master, &slave)).await;
+    eventually("the slave has everything", async || level(&master, &slave)).await;
     assert_eq!(slave.state.store.min_phy_offset(), 0);
     same_log(&master, &slave);
     slave.shutdown().await;
 
     fill(8 << 20).await;
-    let slave = start(config).await;
+    let slave = start_broker(config).await;
     points_at(&slave, &master);
-    until("the slave has what it missed", || level(&master, &slave)).await;
+    eventually("the slave has what it missed", async || {
+        level(&master, &slave)
+    })
+    .await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
     assert_eq!(slave.state.link.status().cut, 0);
@@ -77,29 +81,29 @@ async fn a_new_slave_gets_all_files_from_disk_and_one_that_was_away_what_it_miss
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_slave_begins_with_the_oldest_file_that_its_master_still_has() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let oldest = 3 * SEGMENT as u64;
     master.state.store.start_at(oldest).unwrap();
     let client = TestClient::of(&master);
     while master.state.store.written() < oldest + 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), SUCCESS).await;
     }
-    let slave = start(slave(dir.path(), 1)).await;
+    let slave = start_broker(slave(dir.path(), 1)).await;
     begins_at(oldest, &master, &slave).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     TestClient::of(&master).sent("x", SUCCESS).await;
     let config = BrokerConfig {
         mapped_file_size_commit_log: 2 * SEGMENT,
         ..slave(dir.path(), 1)
     };
-    let slave = start(config).await;
+    let slave = start_broker(config).await;
     points_at(&slave, &master);
-    until("it says why", || {
+    eventually("it says why", async || {
         let reason = broker::ha::ready(&slave.state).unwrap_err();
         reason.contains("mappedFileSizeCommitLog")
     })
@@ -113,7 +117,7 @@ async fn a_slave_with_files_of_another_size_says_so_and_follows_nobody() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slaves_come_while_traffic_goes_on() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let mut slaves = Vec::new();
     let client = TestClient::of(&master);
     for n in 0..600 {
@@ -122,13 +126,13 @@ async fn slaves_come_while_traffic_goes_on() {
             .await;
         if n % 200 == 50 {
             let id = n / 200 + 1;
-            let slave = start(slave(dir.path(), id as i64)).await;
+            let slave = start_broker(slave(dir.path(), id as i64)).await;
             points_at(&slave, &master);
             slaves.push(slave);
         }
     }
     for slave in &slaves {
-        until("the slave has everything", || level(&master, slave)).await;
+        eventually("the slave has everything", async || level(&master, slave)).await;
         same_log(&master, slave);
         same_queues(&master, slave);
     }
@@ -143,17 +147,20 @@ async fn slaves_come_while_traffic_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
-    let slave = start(slave(dir.path(), 1)).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
+    let slave = start_broker(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    until("the slave follows", || slave.state.link.status().connected).await;
+    eventually("the slave follows", async || {
+        slave.state.link.status().connected
+    })
+    .await;
     slave
         .state
         .node
         .role
         .update(|role| role.master.address = None);
     TestClient::of(&master).sent("x", SUCCESS).await;
-    until("the slave has it", || {
+    eventually("the slave has it", async || {
         level(&master, &slave) && master.state.store.written() > 0
     })
     .await;
@@ -165,7 +172,7 @@ async fn a_stream_goes_on_while_nobody_knows_where_the_master_is() {
         .node
         .role
         .update(|role| role.master.ha_address = Some("127.0.0.1:1".to_owned()));
-    until("the stream is left", || {
+    eventually("the stream is left", async || {
         !slave.state.link.status().connected
     })
     .await;

@@ -3,6 +3,7 @@
 
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
+use harness::{eventually, start_broker};
 use protocol::response_code::SUCCESS;
 
 use super::support::*;
@@ -16,7 +17,7 @@ async fn alone(config: &BrokerConfig, bodies: impl Iterator<Item = String>) {
         ha_master_address: String::new(),
         ..config.clone()
     };
-    let broker = start(config).await;
+    let broker = start_broker(config).await;
     let client = TestClient::of(&broker);
     for body in bodies {
         client.sent(&body, SUCCESS).await;
@@ -34,14 +35,14 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     let dir = tempfile::tempdir().unwrap();
     let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
     {
-        let master = start(master_config.clone()).await;
-        let slave = start(slave_config.clone()).await;
+        let master = start_broker(master_config.clone()).await;
+        let slave = start_broker(slave_config.clone()).await;
         points_at(&slave, &master);
         let client = TestClient::of(&master);
         for body in bodies("common", common, length) {
             client.sent(&body, SUCCESS).await;
         }
-        until("the slave has everything", || {
+        eventually("the slave has everything", async || {
             level(&master, &slave) && slave.state.link.status().connected
         })
         .await;
@@ -55,14 +56,17 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
     )
     .await;
 
-    let master = start(master_config).await;
-    let slave = start(slave_config).await;
+    let master = start_broker(master_config).await;
+    let slave = start_broker(slave_config).await;
     points_at(&slave, &master);
-    until("the slave follows", || slave.state.link.status().connected).await;
+    eventually("the slave follows", async || {
+        slave.state.link.status().connected
+    })
+    .await;
     TestClient::of(&master)
         .sent("and on it goes", SUCCESS)
         .await;
-    until("the slave has everything", || level(&master, &slave)).await;
+    eventually("the slave has everything", async || level(&master, &slave)).await;
     same_log(&master, &slave);
     same_queues(&master, &slave);
     let cut = slave.state.link.status().cut;
@@ -98,7 +102,10 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
             (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
         alone(&slave_config, bodies("dear", by_slave, 4_000)).await;
         alone(&master_config, bodies("new", by_master, 4_000)).await;
-        let (master, slave) = (start(master_config).await, start(slave_config).await);
+        let (master, slave) = (
+            start_broker(master_config).await,
+            start_broker(slave_config).await,
+        );
         let (begin, end) = (
             slave.state.store.min_phy_offset(),
             slave.state.store.written(),
@@ -108,10 +115,10 @@ async fn with_nothing_in_common_a_slave_keeps_what_it_has_and_says_so() {
             let reason = broker::ha::ready(&slave.state).err().unwrap_or_default();
             reason.contains("have nothing in common")
         };
-        until("it says why", refuses).await;
+        eventually("it says why", async || refuses()).await;
         TestClient::of(&master).sent("more", SUCCESS).await;
         let tries = slave.state.link.status().breaks;
-        until("it tries again", || {
+        eventually("it tries again", async || {
             slave.state.link.status().breaks > tries + 1
         })
         .await;
@@ -134,11 +141,11 @@ async fn nothing_in_common_is_copied_anew_when_the_masters_log_goes_on_after_the
     let dir = tempfile::tempdir().unwrap();
     let slave_config = slave(dir.path(), 1);
     alone(&slave_config, bodies("long ago", 10, 4_000)).await;
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let oldest = 4 * SEGMENT as u64;
     master.state.store.start_at(oldest).unwrap();
     TestClient::of(&master).sent("young", SUCCESS).await;
-    let slave = start(slave_config).await;
+    let slave = start_broker(slave_config).await;
     begins_at(oldest, &master, &slave).await;
 }
 
@@ -148,11 +155,11 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
     let dir = tempfile::tempdir().unwrap();
     let slave_config = slave(dir.path(), 1);
     alone(&slave_config, bodies("dear", 10, 100)).await;
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
-    let slave = start(slave_config).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
+    let slave = start_broker(slave_config).await;
     let end = slave.state.store.written();
     points_at(&slave, &master);
-    until("it says why", || {
+    eventually("it says why", async || {
         let reason = broker::ha::ready(&slave.state).unwrap_err();
         reason.contains("It keeps them")
     })
@@ -167,22 +174,22 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
 async fn a_slave_copies_again_what_its_log_files_miss() {
     let dir = tempfile::tempdir().unwrap();
     let (master_config, slave_config) = (master(dir.path(), "ASYNC_MASTER"), slave(dir.path(), 1));
-    let master = start(master_config).await;
-    let slave = start(slave_config.clone()).await;
+    let master = start_broker(master_config).await;
+    let slave = start_broker(slave_config.clone()).await;
     points_at(&slave, &master);
     for body in bodies("kept", 100, 3000) {
         TestClient::of(&master).sent(&body, SUCCESS).await;
     }
-    until("the slave has everything", || level(&master, &slave)).await;
+    eventually("the slave has everything", async || level(&master, &slave)).await;
     slave.shutdown().await;
     let missing = dir
         .path()
         .join(format!("slave1/commitlog/{:020}", 2 * SEGMENT));
     std::fs::remove_file(&missing).unwrap();
-    let slave = start(slave_config).await;
+    let slave = start_broker(slave_config).await;
     assert_eq!(slave.state.store.first_missing(), Some(2 * SEGMENT as u64));
     points_at(&slave, &master);
-    until("the slave has everything again", || {
+    eventually("the slave has everything again", async || {
         slave.state.store.first_missing().is_none() && level(&master, &slave)
     })
     .await;

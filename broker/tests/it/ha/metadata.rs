@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::{ReplicaRole, RoleState};
-use namesrv::{NameServer, NamesrvConfig};
+use harness::{eventually, start_broker};
+use namesrv::NameServer;
 use protocol::body::ClusterInfo;
 use protocol::{RemotingCommand, json, request_code, response_code};
 
@@ -21,9 +22,12 @@ async fn pair(dir: &Path, change: impl Fn(&mut BrokerConfig)) -> (Arc<Broker>, A
     b.slave_sync_interval_ms = 20;
     change(&mut a);
     change(&mut b);
-    let (a, b) = (start(a).await, start(b).await);
+    let (a, b) = (start_broker(a).await, start_broker(b).await);
     points_at(&b, &a);
-    until("the slave copied", || b.state.copies.is_master_reachable()).await;
+    eventually("the slave copied", async || {
+        b.state.copies.is_master_reachable()
+    })
+    .await;
     (a, b)
 }
 
@@ -94,15 +98,15 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     for command in [create_topic("Other"), create_group("G"), commit(1)] {
         assert_eq!(to.call(command).await.code, response_code::SUCCESS);
     }
-    until("topics", || {
+    eventually("topics", async || {
         b.state.metadata.topics.table().version() == a.state.metadata.topics.table().version()
     })
     .await;
-    until("groups", || {
+    eventually("groups", async || {
         b.state.metadata.groups.wrapper() == a.state.metadata.groups.wrapper()
     })
     .await;
-    until("offsets", || {
+    eventually("offsets", async || {
         b.state.metadata.offsets.query("G", "T", 0) == Some(1)
     })
     .await;
@@ -118,7 +122,7 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     );
 
     assert_eq!(to.call(commit(0)).await.code, response_code::SUCCESS);
-    until("a reset", || {
+    eventually("a reset", async || {
         b.state.metadata.offsets.query("G", "T", 0) == Some(0)
     })
     .await;
@@ -128,13 +132,13 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     assert_eq!(response.code, response_code::SUCCESS);
     assert!(b.state.metadata.topics.get("Other").is_some());
     assert_eq!(to.call(delete).await.code, response_code::SUCCESS);
-    until("a deletion", || {
+    eventually("a deletion", async || {
         b.state.metadata.topics.get("Other").is_none()
     })
     .await;
 
     b.shutdown().await;
-    let b = start(slave(dir.path(), 1)).await;
+    let b = start_broker(slave(dir.path(), 1)).await;
     assert!(
         b.state.metadata.topics.get("T").is_some()
             && b.state.metadata.groups.find("G").unwrap().retry_max_times == 3
@@ -152,11 +156,14 @@ async fn a_topic_met_in_the_log_is_asked_for_at_once() {
         config.slave_read_enable = true;
     })
     .await;
-    until("the stream", || has_slave(&a)).await;
+    eventually("the stream", async || has_slave(&a)).await;
     let to = TestClient::of(&a);
     to.sent("first", response_code::SUCCESS).await;
-    until("the log", || level(&a, &b)).await;
-    until("the topic", || b.state.metadata.topics.get("T").is_some()).await;
+    eventually("the log", async || level(&a, &b)).await;
+    eventually("the topic", async || {
+        b.state.metadata.topics.get("T").is_some()
+    })
+    .await;
     let response = TestClient::of(&b).call(pull(0)).await;
     assert_eq!(
         response.code,
@@ -177,8 +184,8 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
         TestClient::of(&a).call(delayed).await.code,
         response_code::SUCCESS
     );
-    until("delivered", || a.state.store.max_offset("T", 0) == 1).await;
-    until("copied", || {
+    eventually("delivered", async || a.state.store.max_offset("T", 0) == 1).await;
+    eventually("copied", async || {
         level(&a, &b) && b.state.schedule.progress() == [(1, 1, 1)]
     })
     .await;
@@ -196,7 +203,10 @@ async fn a_slave_delivers_no_delayed_message_and_knows_what_its_master_delivered
         TestClient::of(&b).call(delayed).await.code,
         response_code::SUCCESS
     );
-    until("delivered there", || b.state.store.max_offset("T", 0) == 2).await;
+    eventually("delivered there", async || {
+        b.state.store.max_offset("T", 0) == 2
+    })
+    .await;
     b.shutdown().await;
     a.shutdown().await;
 }
@@ -208,7 +218,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
     let (to, at) = (TestClient::of(&a), TestClient::of(&b));
     to.sent("1", response_code::SUCCESS).await;
     to.call(create_group("G")).await;
-    until("the tables", || {
+    eventually("the tables", async || {
         level(&a, &b)
             && b.state.metadata.topics.get("T").is_some()
             && b.state.metadata.groups.find("G").is_some()
@@ -266,7 +276,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         assert_eq!(nothing.ext("nextBeginOffset"), Some(&*offset.to_string()));
     }
     a.shutdown().await;
-    until("gone", || !b.state.copies.is_master_reachable()).await;
+    eventually("gone", async || !b.state.copies.is_master_reachable()).await;
     for offset in [1, 50] {
         let nothing = at.call(pull(offset)).await;
         assert_eq!(nothing.code, response_code::PULL_NOT_FOUND);
@@ -278,7 +288,7 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_are_given_in_pages_to_who_asks_for_pages() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let a = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let to = TestClient::of(&a);
     let ask = |from: usize, version: String| {
         request(
@@ -339,7 +349,7 @@ async fn members(name_server: &NameServer, client: &TestClient) -> Vec<(i64, Str
 #[tokio::test(flavor = "multi_thread")]
 async fn brokers_of_a_group_talk_where_clients_cannot() {
     let dir = tempfile::tempdir().unwrap();
-    let name_server = crate::support::name_server(dir.path()).await;
+    let name_server = harness::name_server(dir.path()).await;
     let behind_a_gateway = |config: BrokerConfig| BrokerConfig {
         namesrv_addr: name_server.address().to_string(),
         // An address reserved for documentation, which never answers.
@@ -349,15 +359,15 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
         shutdown_drain_ms: 0,
         ..config
     };
-    let a = start(behind_a_gateway(master(dir.path(), "ASYNC_MASTER"))).await;
-    let b = start(behind_a_gateway(slave(dir.path(), 1))).await;
+    let a = start_broker(behind_a_gateway(master(dir.path(), "ASYNC_MASTER"))).await;
+    let b = start_broker(behind_a_gateway(slave(dir.path(), 1))).await;
     assert!(a.state.node.address().starts_with("192.0.2.10:"));
-    until("copies and follows", || {
+    eventually("copies and follows", async || {
         b.state.copies.is_master_reachable() && b.state.copies.last_sync_ms() > 0 && has_slave(&a)
     })
     .await;
     TestClient::of(&a).sent("x", response_code::SUCCESS).await;
-    until("the log", || level(&a, &b)).await;
+    eventually("the log", async || level(&a, &b)).await;
     b.shutdown().await;
     a.shutdown().await;
     name_server.shutdown().await;
@@ -366,16 +376,7 @@ async fn brokers_of_a_group_talk_where_clients_cannot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_it_comes_back() {
     let dir = tempfile::tempdir().unwrap();
-    let name_server = NameServer::start(NamesrvConfig {
-        bind_address: "127.0.0.1".to_owned(),
-        listen_port: 0,
-        http_port: 0,
-        kv_config_path: dir.path().join("kvConfig.json"),
-        config_store_path: dir.path().join("namesrv.properties"),
-        ..NamesrvConfig::default()
-    })
-    .await
-    .unwrap();
+    let name_server = harness::name_server(dir.path()).await;
     let registered = |mut config: BrokerConfig| {
         config.namesrv_addr = name_server.address().to_string();
         config.broker_ip1 = "127.0.0.1".to_owned();
@@ -383,9 +384,9 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         config.shutdown_drain_ms = 0;
         config
     };
-    let b = start(registered(slave(dir.path(), 1))).await;
+    let b = start_broker(registered(slave(dir.path(), 1))).await;
     let at = TestClient::of(&b);
-    until("registered", || {
+    eventually("registered", async || {
         b.state.node.registrar.state().registered() == 1
     })
     .await;
@@ -397,22 +398,22 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
 
     // The master starts, stops, and returns on another port. The slave must follow each time.
     for round in 0..2 {
-        let a = start(registered(master(dir.path(), "ASYNC_MASTER"))).await;
-        until("learned", || {
+        let a = start_broker(registered(master(dir.path(), "ASYNC_MASTER"))).await;
+        eventually("learned", async || {
             b.state.node.role.current().master.address.as_deref() == Some(a.state.node.address())
         })
         .await;
-        until("copies and follows", || {
+        eventually("copies and follows", async || {
             b.state.copies.is_master_reachable() && has_slave(&a)
         })
         .await;
         TestClient::of(&a)
             .sent(&format!("{round}"), response_code::SUCCESS)
             .await;
-        until("the log", || level(&a, &b)).await;
+        eventually("the log", async || level(&a, &b)).await;
         a.shutdown().await;
         drop(a);
-        until("forgotten", || {
+        eventually("forgotten", async || {
             b.state.node.role.current().master.address.is_none()
         })
         .await;
@@ -428,13 +429,13 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
         });
     };
     as_role(ReplicaRole::Undecided, -1);
-    until("unregistered", || {
+    eventually("unregistered", async || {
         b.state.node.registrar.state().registered() == 0
     })
     .await;
     assert_eq!(members(&name_server, &at).await, []);
     as_role(ReplicaRole::Master, 0);
-    until("registered again", || {
+    eventually("registered again", async || {
         b.state.node.registrar.state().registered() == 1
     })
     .await;
@@ -444,19 +445,10 @@ async fn a_broker_registers_as_what_it_is_and_a_slave_finds_its_master_wherever_
     );
     at.sent("as a master", response_code::SUCCESS).await;
     b.state.node.role.set(RoleState::clone(&role));
-    let mut now = Vec::new();
-    for _ in 0..2_000 {
-        now = members(&name_server, &at).await;
-        if now == [(1, b.state.node.address().to_owned())] {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-    }
-    assert_eq!(
-        now,
-        [(1, b.state.node.address().to_owned())],
-        "the old id went"
-    );
+    eventually("the old id is gone", async || {
+        members(&name_server, &at).await == [(1, b.state.node.address().to_owned())]
+    })
+    .await;
     b.shutdown().await;
     name_server.shutdown().await;
 }

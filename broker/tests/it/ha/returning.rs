@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::ReplicaRole;
+use harness::{eventually, name_server, start_broker};
 use namesrv::NameServer;
 use protocol::response_code::SUCCESS;
 use protocol::{RemotingCommand, request_code};
@@ -43,11 +44,11 @@ fn lose_power(directory: &Path, earlier: &Path) {
 }
 
 async fn pair(names: &NameServer, dir: &Path) -> (Arc<Broker>, Arc<Broker>) {
-    let master = start(with(names, master(dir, "SYNC_MASTER"))).await;
-    let slave = start(with(names, slave(dir, 1))).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(with(names, master(dir, "SYNC_MASTER"))).await;
+    let slave = start_broker(with(names, slave(dir, 1))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
-    until("the slave follows", || {
+    eventually("the slave follows", async || {
         has_slave(&master) && slave.state.link.status().connected
     })
     .await;
@@ -68,10 +69,10 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     master.shutdown().await;
     copy_directory(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
-    let master = start(config.clone()).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(config.clone()).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
-    until("the slave follows", || {
+    eventually("the slave follows", async || {
         !master.state.replicas.list().is_empty()
     })
     .await;
@@ -83,14 +84,14 @@ async fn what_a_power_cut_took_comes_back_from_the_slave() {
     master.shutdown().await;
     lose_power(&directory, &earlier);
 
-    let master = start(config).await;
+    let master = start_broker(config).await;
     assert!(master.state.store.written() < end || master.state.node.is_master());
-    until("the master serves", || master.state.node.is_master()).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
     let client = TestClient::of(&master);
     assert_eq!(client.bodies(0).await.len(), 100);
     points_at(&slave, &master);
-    until("the slave follows", || {
+    eventually("the slave follows", async || {
         !master.state.replicas.list().is_empty()
     })
     .await;
@@ -128,21 +129,21 @@ async fn a_volume_that_is_lost_is_filled_again_from_the_slave() {
         .with_body(r#"{"groupName":"G","retryMaxTimes":3}"#.as_bytes().to_vec());
     assert_eq!(TestClient::of(&master).call(group).await.code, SUCCESS);
     master.state.metadata.offsets.commit("G", "T", 0, 7);
-    until("the slave has the tables", || has_tables(&slave)).await;
+    eventually("the slave has the tables", async || has_tables(&slave)).await;
     master.shutdown().await;
     std::fs::remove_dir_all(dir.path().join("master")).unwrap();
-    let master = start(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     assert_eq!(master.state.store.written(), end);
     assert!(has_tables(&master), "the tables did not come back");
     let table = master.state.metadata.topics.table();
     points_at(&slave, &master);
-    until("the slave copied again", || {
+    eventually("the slave copied again", async || {
         slave.state.metadata.topics.table().version() == table.version()
     })
     .await;
     let copied = slave.state.copies.last_sync_ms();
-    until("another round", || {
+    eventually("another round", async || {
         slave.state.copies.last_sync_ms() > copied + 100
     })
     .await;
@@ -171,29 +172,29 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
     copy_directory(&directory, &earlier);
     lose_power(&directory, &earlier);
     let config = with(&names, self::master(dir.path(), "SYNC_MASTER"));
-    let master = start(config.clone()).await;
-    until("it says why it waits", || {
+    let master = start_broker(config.clone()).await;
+    eventually("it says why it waits", async || {
         let reason = master.ready().unwrap_err();
         reason.contains("waiting for a slave")
     })
     .await;
-    until("its patience ends", || gave_up(&master)).await;
+    eventually("its patience ends", async || gave_up(&master)).await;
     assert_eq!(
         master.state.node.role.current().role,
         ReplicaRole::Undecided
     );
     // A restart in between must not make the log look complete.
     master.shutdown().await;
-    let master = start(config.clone()).await;
-    until("its patience ends again", || gave_up(&master)).await;
+    let master = start_broker(config.clone()).await;
+    eventually("its patience ends again", async || gave_up(&master)).await;
     assert_eq!(
         master.state.node.role.current().role,
         ReplicaRole::Undecided,
         "an orderly restart forgot what may be missing"
     );
     // The slave comes back, but it has none of the missing messages.
-    let slave = start(with(&names, self::slave(dir.path(), 1))).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     slave.shutdown().await;
     master.shutdown().await;
 
@@ -202,8 +203,11 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
         master_catch_up_go_on: true,
         ..config
     };
-    let master = start(config).await;
-    until("told to go on it does", || master.state.node.is_master()).await;
+    let master = start_broker(config).await;
+    eventually("told to go on it does", async || {
+        master.state.node.is_master()
+    })
+    .await;
     master.shutdown().await;
     names.shutdown().await;
 }
@@ -212,15 +216,15 @@ async fn without_any_slave_to_ask_it_stays_unregistered_and_says_so() {
 async fn a_new_group_has_nothing_to_ask_for() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
-    let slave = start(with(&names, slave(dir.path(), 1))).await;
+    let slave = start_broker(with(&names, slave(dir.path(), 1))).await;
     let config = BrokerConfig {
         master_catch_up_timeout_ms: 600_000,
         ..with(&names, master(dir.path(), "SYNC_MASTER"))
     };
-    let master = start(config).await;
-    until("the master serves", || master.ready().is_ok()).await;
+    let master = start_broker(config).await;
+    eventually("the master serves", async || master.ready().is_ok()).await;
     points_at(&slave, &master);
-    until("the slave follows", || {
+    eventually("the slave follows", async || {
         !master.state.replicas.list().is_empty()
     })
     .await;
@@ -239,8 +243,8 @@ async fn a_master_that_was_restarted_is_not_alone_when_it_serves() {
     let (master, slave) = pair(&names, dir.path()).await;
     TestClient::of(&master).sent("before", SUCCESS).await;
     master.shutdown().await;
-    let master = start(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(with(&names, self::master(dir.path(), "SYNC_MASTER"))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     let client = TestClient::of(&master);
     client.sent("after", SUCCESS).await;
     assert_eq!(client.bodies(0).await, ["before", "after"]);
@@ -268,39 +272,39 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     let dir = tempfile::tempdir().unwrap();
     let names = name_server(dir.path()).await;
     let config = with(&names, self::master(dir.path(), "ASYNC_MASTER"));
-    let master = start(config.clone()).await;
-    let slave = start(with(&names, self::slave(dir.path(), 1))).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(config.clone()).await;
+    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     points_at(&slave, &master);
     TestClient::of(&master).sent("x", SUCCESS).await;
     master.state.metadata.offsets.commit("old", "T", 0, 10);
-    until("the slave copied", || {
+    eventually("the slave copied", async || {
         slave.state.metadata.offsets.query("old", "T", 0) == Some(10)
             && slave.state.metadata.topics.get("T").is_some()
     })
     .await;
     master.shutdown().await;
-    until("the slave knows", || {
+    eventually("the slave knows", async || {
         !slave.state.copies.is_master_reachable()
     })
     .await;
 
     commits(&slave, 50);
     slave.shutdown().await;
-    let slave = start(with(&names, self::slave(dir.path(), 1))).await;
-    until("the slave is registered", || {
+    let slave = start_broker(with(&names, self::slave(dir.path(), 1))).await;
+    eventually("the slave is registered", async || {
         slave.ready().is_ok() || slave.state.node.registrar.state().registered() == 1
     })
     .await;
-    let master = start(config).await;
-    until("the master serves", || master.state.node.is_master()).await;
+    let master = start_broker(config).await;
+    eventually("the master serves", async || master.state.node.is_master()).await;
     assert!(
         stand_at(&master, 50),
         "{}",
         master.state.metadata.offsets.encode()
     );
     points_at(&slave, &master);
-    until("the slave copies again", || {
+    eventually("the slave copies again", async || {
         slave.state.copies.is_master_reachable()
     })
     .await;
@@ -311,7 +315,7 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     );
     // From now on the slave copies the master's offsets again, even if they are lower.
     commits(&master, 3);
-    until("a reset reaches the slave", || stand_at(&slave, 3)).await;
+    eventually("a reset reaches the slave", async || stand_at(&slave, 3)).await;
     slave.shutdown().await;
     master.shutdown().await;
     names.shutdown().await;
@@ -322,8 +326,8 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(self::master(dir.path(), "ASYNC_MASTER")).await;
-    let slave = start(BrokerConfig {
+    let master = start_broker(self::master(dir.path(), "ASYNC_MASTER")).await;
+    let slave = start_broker(BrokerConfig {
         slave_sync_interval_ms: 20,
         ..self::slave(dir.path(), 1)
     })
@@ -337,7 +341,7 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
         assert_eq!(client.call(group).await.code, SUCCESS);
     }
     master.state.metadata.offsets.commit("old", "T", 0, 10);
-    until("the slave copied", || {
+    eventually("the slave copied", async || {
         slave.state.metadata.offsets.query("old", "T", 0) == Some(10)
             && slave.state.metadata.topics.get("T").is_some()
             && slave.state.metadata.groups.find("new").is_some()
@@ -348,10 +352,13 @@ async fn a_slave_tells_its_master_what_was_committed_while_it_was_out_of_reach()
         .node
         .role
         .update(|role| role.master = Default::default());
-    until("out of reach", || !slave.state.copies.is_master_reachable()).await;
+    eventually("out of reach", async || {
+        !slave.state.copies.is_master_reachable()
+    })
+    .await;
     commits(&slave, 50);
     points_at(&slave, &master);
-    until("the master was told", || stand_at(&master, 50)).await;
+    eventually("the master was told", async || stand_at(&master, 50)).await;
     assert!(stand_at(&slave, 50));
     slave.shutdown().await;
     master.shutdown().await;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use broker::BrokerConfig;
 use config::key::Redacted;
+use harness::{TIMEOUT, eventually, name_server_config, start_broker};
 use namesrv::{NameServer, NamesrvConfig};
 use remoting::tls::{TlsContext, TlsSettings};
 use remoting::{ClientConfig, Credentials, RemotingClient};
 
 use super::support::{has_slave, level, master, points_at, same_log, send, slave};
-use crate::support::{TIMEOUT, TestClient, metric, start, until};
+use crate::support::{TestClient, metric};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients() {
@@ -18,12 +19,8 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     std::fs::write(&file, "tls.server.mode=enforcing\n").unwrap();
     let file = file.to_string_lossy().into_owned();
     let name_server = NameServer::start(NamesrvConfig {
-        bind_address: "127.0.0.1".to_owned(),
-        listen_port: 0,
-        http_port: 0,
-        kv_config_path: dir.path().join("kvConfig.json"),
         tls_config_file: file.clone(),
-        ..NamesrvConfig::default()
+        ..name_server_config(dir.path())
     });
     let name_server = name_server.await.unwrap();
     let secured = |config| BrokerConfig {
@@ -31,10 +28,10 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
         namesrv_addr: name_server.address().to_string(),
         ..config
     };
-    let first = start(secured(master(dir.path(), "SYNC_MASTER"))).await;
-    let second = start(secured(slave(dir.path(), 1))).await;
+    let first = start_broker(secured(master(dir.path(), "SYNC_MASTER"))).await;
+    let second = start_broker(secured(slave(dir.path(), 1))).await;
     // The slave learns the address of its master from the name server.
-    until("the slave follows", || has_slave(&first)).await;
+    eventually("the slave follows", async || has_slave(&first)).await;
     let settings = TlsSettings {
         connect: true,
         ..TlsSettings::default()
@@ -51,7 +48,7 @@ async fn a_group_that_requires_tls_finds_its_members_and_refuses_plain_clients()
     }
     let big = "x".repeat(40_000);
     client.sent(&big, 0).await;
-    until("both have everything", || level(&first, &second)).await;
+    eventually("both have everything", async || level(&first, &second)).await;
     same_log(&first, &second);
     let plain = TestClient::of(&first);
     let request = send("T", "", b"plain");
@@ -75,13 +72,13 @@ async fn a_slave_signs_what_it_asks_its_master() {
         acl_config_path: dir.path().to_string_lossy().into_owned(),
         ..config
     };
-    let first = start(secured(master(dir.path(), "ASYNC_MASTER"))).await;
+    let first = start_broker(secured(master(dir.path(), "ASYNC_MASTER"))).await;
     let credentials = r#"{"accessKey":"the-brokers","secretKey":"secret-1"}"#;
     let second = BrokerConfig {
         inner_client_authentication_credentials: Redacted(credentials.to_owned()),
         ..secured(slave(dir.path(), 1))
     };
-    let second = start(second).await;
+    let second = start_broker(second).await;
     points_at(&second, &first);
     let client = TestClient {
         client: RemotingClient::new(ClientConfig {
@@ -95,11 +92,11 @@ async fn a_slave_signs_what_it_asks_its_master() {
         address: first.state.node.listen_address().to_string(),
     };
     client.sent("one", 0).await;
-    until("the slave has the message", || {
+    eventually("the slave has the message", async || {
         second.state.store.written() > 0 && level(&first, &second)
     })
     .await;
-    until("the slave has the topic", || {
+    eventually("the slave has the topic", async || {
         second.state.metadata.topics.get("T").is_some()
     })
     .await;

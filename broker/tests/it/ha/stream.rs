@@ -10,6 +10,7 @@ use broker::ha::protocol::{HEADER_BYTES, HaChunkReader, HaStreamEvent, encode_he
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::MasterAddress;
 use bytes::BytesMut;
+use harness::{TIMEOUT, eventually, start_broker};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
 use remoting::connection::RequestView;
@@ -109,7 +110,7 @@ async fn chunk(stream: &mut TcpStream, at: u64) -> Vec<u8> {
 
 async fn a_master_sends_what_upstream_sent(server: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(no_deliveries(master(dir.path(), "ASYNC_MASTER"))).await;
+    let master = start_broker(no_deliveries(master(dir.path(), "ASYNC_MASTER"))).await;
     let mut stream = TcpStream::connect(master.state.node.ha_address())
         .await
         .unwrap();
@@ -124,7 +125,7 @@ async fn a_master_sends_what_upstream_sent(server: &str) {
         assert!(chunk(&mut stream, position).await == expected);
         end = appended;
         stream.write_all(&end.to_be_bytes()).await.unwrap();
-        until("the report counts", || {
+        eventually("the report counts", async || {
             let status = master.state.replicas.list();
             status.len() == 1 && status[0].acked.load(std::sync::atomic::Ordering::Relaxed) == end
         })
@@ -172,7 +173,7 @@ async fn slave_of_this_test(dir: &Path) -> (TcpListener, Arc<Broker>) {
         ha_master_address: listener.local_addr().unwrap().to_string(),
         ..no_deliveries(slave(dir, 1))
     };
-    (listener, start(config).await)
+    (listener, start_broker(config).await)
 }
 
 async fn a_slave_answers_as_upstream_did(server: &str) {
@@ -243,7 +244,7 @@ async fn a_stream_that_arrives_byte_by_byte_gives_the_same_log() {
         .into_iter()
         .flat_map(|(_, data)| data)
         .collect();
-    until("all arrived", || {
+    eventually("all arrived", async || {
         slave.state.store.confirm_offset() == log.len() as u64
     })
     .await;
@@ -268,7 +269,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
         bytes.truncate(cut);
         stream.write_all(&bytes).await.unwrap();
         expected = from + cut.saturating_sub(HEADER_BYTES) as u64;
-        until("what came is kept", || {
+        eventually("what came is kept", async || {
             slave.state.store.appended() == expected
         })
         .await;
@@ -290,7 +291,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
     let mut bytes = encode_header(expected, (log.len() as u64 - expected) as u32).to_vec();
     bytes.extend_from_slice(&log[expected as usize..]);
     stream.write_all(&bytes).await.unwrap();
-    until("the rest", || {
+    eventually("the rest", async || {
         slave.state.store.confirm_offset() == log.len() as u64
     })
     .await;
@@ -300,7 +301,7 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_slave_without_a_log_begins_with_the_last_file() {
     let dir = tempfile::tempdir().unwrap();
-    let master = start(master(dir.path(), "ASYNC_MASTER")).await;
+    let master = start_broker(master(dir.path(), "ASYNC_MASTER")).await;
     let client = TestClient::of(&master);
     while master.state.store.written() < 3 * SEGMENT as u64 {
         client.sent(&"x".repeat(4_000), 0).await;
@@ -338,7 +339,7 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
         ha_transfer_batch_size: 10_000,
         ..master(dir.path(), "ASYNC_MASTER")
     };
-    let master = start(config).await;
+    let master = start_broker(config).await;
     let client = TestClient::of(&master);
     while master.state.store.written() < 2 * SEGMENT as u64 {
         client.sent(&"x".repeat(3_000), 0).await;
@@ -377,7 +378,7 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
     whole.extend_from_slice(&log);
     stream.write_all(&whole).await.unwrap();
     let end = log.len() as u64;
-    until("the slave has it", || {
+    eventually("the slave has it", async || {
         slave.state.store.confirm_offset() == end
     })
     .await;
@@ -393,7 +394,7 @@ async fn a_stock_master_with_another_history_is_refused_with_a_sentence() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         }
     });
-    until("it says why", || {
+    eventually("it says why", async || {
         let reason = broker::ha::ready(&slave.state).err();
         reason.is_some_and(|reason| reason.contains("the two logs differ"))
     })
@@ -457,7 +458,7 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     );
     let serving = tokio::spawn(serving);
     let dir = tempfile::tempdir().unwrap();
-    let slave = start(slave(dir.path(), 1)).await;
+    let slave = start_broker(slave(dir.path(), 1)).await;
     slave.state.node.role.update(|role| role.master = master);
     let (mut stream, _) = replication.accept().await.unwrap();
     // Position 0 would mean "the last file".

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use broker::{Broker, BrokerConfig};
 use broker_core::node::role::MasterAddress;
 use config::broker::BrokerRole;
+use harness::{TIMEOUT, eventually, send_request, small_config};
 use protocol::RemotingCommand;
 
-use crate::support::{TIMEOUT, TestClient, message, small, until};
+use crate::support::TestClient;
 
 pub(crate) const SEGMENT: i64 = 64 << 10;
 
@@ -18,7 +19,7 @@ pub(crate) fn config(directory: &Path) -> BrokerConfig {
         broker_name: "g".to_owned(),
         mapped_file_size_commit_log: SEGMENT,
         ha_send_heartbeat_interval: 200,
-        ..small(directory)
+        ..small_config(directory)
     }
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn bytes(broker: &Broker, from: u64) -> Vec<u8> {
 /// Checks that the slave gets everything from this position on and nothing before it. Stops both.
 pub(crate) async fn begins_at(oldest: u64, master: &Arc<Broker>, slave: &Arc<Broker>) {
     points_at(slave, master);
-    until("the slave has everything", || level(master, slave)).await;
+    eventually("the slave has everything", async || level(master, slave)).await;
     assert_eq!(slave.state.store.min_phy_offset(), oldest);
     same_log(master, slave);
     slave.shutdown().await;
@@ -146,5 +147,5 @@ impl TestClient {
 }
 
 pub(crate) fn send(topic: &str, properties: &str, body: &[u8]) -> RemotingCommand {
-    message(topic, 0, 1, properties, body)
+    send_request(topic, 0, 1, properties, body)
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::{Broker, BrokerConfig};
+use harness::{TIMEOUT, eventually, start_broker};
 use protocol::response_code::{FLUSH_SLAVE_TIMEOUT, SLAVE_NOT_AVAILABLE, SUCCESS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -66,7 +67,7 @@ impl FakeSlave {
             }
         });
         let puppet = Self { reading, reports };
-        until("the slave is known", || {
+        eventually("the slave is known", async || {
             master.state.replicas.list().len() == before + 1
         })
         .await;
@@ -91,21 +92,20 @@ impl Drop for FakeSlave {
 async fn sync_master(dir: &std::path::Path, change: impl FnOnce(&mut BrokerConfig)) -> Arc<Broker> {
     let mut config = master(dir, "SYNC_MASTER");
     change(&mut config);
-    start(config).await
+    start_broker(config).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_slave_a_send_is_stored_and_answered_so_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let master = sync_master(dir.path(), |_| {}).await;
+    // A send that waited for a slave would get no response.
+    let master = sync_master(dir.path(), |c| c.slave_timeout = i32::MAX).await;
     let client = TestClient::of(&master);
-    let begun = Instant::now();
     client.sent("alone", SLAVE_NOT_AVAILABLE).await;
     let no_wait = client
         .call(send("T", "WAIT\u{1}false\u{2}", b"no copy asked for"))
         .await;
     assert_eq!(no_wait.code, SUCCESS);
-    assert!(begun.elapsed() < Duration::from_secs(2));
     assert_eq!(client.bodies(0).await, ["alone", "no copy asked for"]);
     master.shutdown().await;
 }
@@ -124,9 +124,9 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
             ha_slave_ack_after_flush: flush,
             ..slave(dir.path(), 1)
         };
-        let slave = start(config).await;
+        let slave = start_broker(config).await;
         points_at(&slave, &master);
-        until("the slave follows", || {
+        eventually("the slave follows", async || {
             !master.state.replicas.list().is_empty()
         })
         .await;
@@ -140,7 +140,7 @@ async fn an_acknowledged_send_is_on_a_real_slave() {
             }
         }
         slave.shutdown().await;
-        until("the slave is gone", || {
+        eventually("the slave is gone", async || {
             master.state.replicas.list().is_empty()
         })
         .await;
@@ -158,7 +158,7 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     })
     .await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;
-    until("the slave counts", || has_slave(&master)).await;
+    eventually("the slave counts", async || has_slave(&master)).await;
     let client = TestClient::of(&master);
     client.sent("replicated", SUCCESS).await;
     slave.falls_silent();
@@ -168,7 +168,7 @@ async fn a_silent_slave_costs_slave_timeout_and_one_too_far_behind_none() {
     // The slave is too far behind, so no send waits for it.
     client.sent(&"x".repeat(10_000), SLAVE_NOT_AVAILABLE).await;
     drop(slave);
-    until("the slave is gone", || {
+    eventually("the slave is gone", async || {
         master.state.replicas.list().is_empty()
     })
     .await;
@@ -184,7 +184,7 @@ async fn two_copies_elsewhere_when_three_are_asked_for() {
     let _one = FakeSlave::follow(&master, Duration::ZERO).await;
     client.sent("one is too few", SLAVE_NOT_AVAILABLE).await;
     let _two = FakeSlave::follow(&master, Duration::from_millis(20)).await;
-    until("both count", || has_slave(&master)).await;
+    eventually("both count", async || has_slave(&master)).await;
     client.sent("two", SUCCESS).await;
     master.state.update_config(|c| {
         c.in_sync_replicas = 1;
@@ -211,14 +211,14 @@ async fn many_clients_wait_for_a_slow_slave_at_once() {
     let client = Arc::new(TestClient::of(&master));
     client.sent("the topic", SLAVE_NOT_AVAILABLE).await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;
-    until("the slave counts", || has_slave(&master)).await;
+    eventually("the slave counts", async || has_slave(&master)).await;
     slave.falls_silent();
     let mut sends = tokio::task::JoinSet::new();
     for n in 0..CLIENTS {
         let client = Arc::clone(&client);
         sends.spawn(async move { client.sent(&format!("{n}"), SUCCESS).await });
     }
-    until("all of them wait", || {
+    eventually("all of them wait", async || {
         master.state.acks.waiting() == CLIENTS
     })
     .await;
@@ -239,7 +239,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
     })
     .await;
     let slave = FakeSlave::follow(&master, Duration::ZERO).await;
-    until("the slave counts", || has_slave(&master)).await;
+    eventually("the slave counts", async || has_slave(&master)).await;
     let client = Arc::new(TestClient::of(&master));
     client.sent("first", SUCCESS).await;
     slave.falls_silent();
@@ -247,7 +247,7 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
         let client = Arc::clone(&client);
         tokio::spawn(async move { client.call(send("T", "", b"waits")).await.code })
     };
-    until("it waits", || master.state.acks.waiting() == 1).await;
+    eventually("it waits", async || master.state.acks.waiting() == 1).await;
     master.shutdown().await;
     assert_eq!(waiting.await.unwrap(), FLUSH_SLAVE_TIMEOUT);
 }
@@ -256,9 +256,9 @@ async fn a_stop_answers_everybody_who_waits_for_a_slave() {
 async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     let dir = tempfile::tempdir().unwrap();
     let master = sync_master(dir.path(), |_| {}).await;
-    let slave = start(slave(dir.path(), 1)).await;
+    let slave = start_broker(slave(dir.path(), 1)).await;
     points_at(&slave, &master);
-    until("the slave follows", || {
+    eventually("the slave follows", async || {
         !master.state.replicas.list().is_empty()
     })
     .await;
@@ -276,7 +276,7 @@ async fn ha_status_tells_each_slave_and_a_slave_its_master() {
     assert_eq!((connection.diff, connection.in_sync), (0, true));
     assert_eq!(connection.slave_ack_offset, end);
     assert_eq!(connection.transfer_from_where, end);
-    until("the link told what came", || {
+    eventually("the link told what came", async || {
         slave.state.link.status().received > 0
     })
     .await;

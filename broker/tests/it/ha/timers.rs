@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use broker::{Broker, BrokerConfig};
 use config::broker::BrokerRole;
+use harness::{AdjustableClock, eventually};
 use store::{Clock, TimerCheckpoint};
 
 use super::support::*;
-use crate::admin::support::AdjustableClock;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,7 +38,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     timed("soon", now + 60_000).await;
     timed("later", now + 7_200_000).await;
     clock.set_forward(Duration::from_secs(63));
-    until("the first on both", || {
+    eventually("the first on both", async || {
         master.state.store.max_offset("T", 0) == 1 && level(&master, &slave)
     })
     .await;
@@ -46,7 +46,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
         let bytes = broker.state.timers.encode_for_slaves().unwrap();
         TimerCheckpoint::decode(&bytes).unwrap()
     };
-    until("the slave to know how far that is", || {
+    eventually("the slave to know how far that is", async || {
         let (ours, theirs) = (progress(&slave), progress(&master));
         ours.queue_offset == 2
             && ours.read_time_ms == theirs.read_time_ms
@@ -62,7 +62,7 @@ async fn a_slave_in_its_masters_place_delivers_the_rest() {
     };
     clock.set_forward(Duration::from_hours(3));
     let promoted = start(promoted).await;
-    until("the second", || {
+    eventually("the second", async || {
         promoted.state.store.max_offset("T", 0) == 2
     })
     .await;

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use admin::AdminClient;
+use harness::name_server_config;
 use namesrv::{NameServer, NamesrvConfig};
 use protocol::body::{ConsumerOffsetSerializeWrapper, SubscriptionGroupConfig};
 use protocol::header::SendMessageRequestHeader;
@@ -83,11 +84,7 @@ impl MixedCluster {
     pub(crate) async fn name_server(&self) -> NameServer {
         NameServer::start(NamesrvConfig {
             bind_address: self.host.clone(),
-            listen_port: 0,
-            http_port: 0,
-            kv_config_path: self.directory.path().join("kvConfig.json"),
-            config_store_path: self.directory.path().join("namesrv.properties"),
-            ..NamesrvConfig::default()
+            ..name_server_config(self.directory.path())
         })
         .await
         .unwrap()
@@ -155,7 +152,8 @@ impl MixedCluster {
     pub(crate) fn java_address(&self) -> String {
         static TURN: AtomicU32 = AtomicU32::new(0);
         const STEP: u32 = 10;
-        const PORTS: std::ops::Range<u32> = 20_000..32_000;
+        // The brokers that tests/clients/run.sh restarts meanwhile have ports above these.
+        const PORTS: std::ops::Range<u32> = 20_000..30_000;
         let begin = std::process::id() * STEP * 7;
         loop {
             let turn = TURN.fetch_add(1, Ordering::Relaxed);

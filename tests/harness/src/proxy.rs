@@ -4,8 +4,6 @@
 //! Held data is not lost but late, as when a cable is unplugged for a while, because TCP would send
 //! it again. A closed or cut connection ends with a reset, as after the crash of a machine.
 
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
-
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,8 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -243,8 +240,8 @@ impl Throttle {
 
 /// Forwards one direction of one connection.
 async fn forward_direction(
-    from: &mut OwnedReadHalf,
-    to: &mut OwnedWriteHalf,
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
     mut orders: watch::Receiver<FaultConfig>,
     direction: Direction,
     passed: &AtomicU64,
@@ -311,9 +308,9 @@ async fn sleep_until(due: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wait::{TIMEOUT, eventually};
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-    const LIMIT: Duration = Duration::from_secs(10);
 
     /// A server that returns what it gets, with a proxy in front and an open connection.
     async fn echo() -> (FaultProxy, TcpStream) {
@@ -335,7 +332,7 @@ mod tests {
     async fn round_trip(stream: &mut TcpStream, text: &[u8]) -> io::Result<Vec<u8>> {
         stream.write_all(text).await?;
         let mut back = vec![0; text.len()];
-        let read = tokio::time::timeout(LIMIT, stream.read_exact(&mut back));
+        let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut back));
         read.await.expect("an echo in time")?;
         Ok(back)
     }
@@ -360,26 +357,31 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_delay_holds_up_each_byte_but_not_the_next_one_behind_it() {
-        let (proxy, mut stream) = echo().await;
-        let delay = Duration::from_millis(60);
-        proxy.set(
-            Direction::ToServer,
-            NetworkFaults {
+        let delay = Duration::from_secs(60);
+        let (_faults, receiver) = watch::channel(FaultConfig {
+            to_server: NetworkFaults {
                 delay,
                 ..NetworkFaults::default()
             },
-        );
+            ..FaultConfig::default()
+        });
+        // With room for one byte, each is read separately.
+        let (mut client, mut from) = tokio::io::duplex(1);
+        tokio::spawn(async move { client.write_all(&[7; 20]).await });
+        let (mut to, forwarded) = (Vec::new(), AtomicU64::new(0));
         let begun = Instant::now();
-        for _ in 0..20 {
-            stream.write_all(b"x").await.unwrap();
-            tokio::task::yield_now().await;
-        }
-        let mut back = [0; 20];
-        stream.read_exact(&mut back).await.unwrap();
-        let took = begun.elapsed();
-        assert!(took >= delay && took < delay * 10, "{took:?}");
+        forward_direction(
+            &mut from,
+            &mut to,
+            receiver,
+            Direction::ToServer,
+            &forwarded,
+        )
+        .await;
+        assert_eq!(to, [7; 20]);
+        assert_eq!(begun.elapsed().as_secs(), delay.as_secs());
     }
 
     #[tokio::test]
@@ -413,10 +415,13 @@ mod tests {
             },
         );
         stream.write_all(b"held").await.unwrap();
+        eventually("the server has it", async || {
+            proxy.forwarded_bytes(Direction::ToServer) == 10
+        })
+        .await;
         let mut back = [0; 4];
         let read = tokio::time::timeout(Duration::from_millis(50), stream.read_exact(&mut back));
         assert!(read.await.is_err());
-        assert_eq!(proxy.forwarded_bytes(Direction::ToServer), 10);
         proxy.heal();
         stream.read_exact(&mut back).await.unwrap();
         assert_eq!(&back, b"held");
@@ -461,9 +466,10 @@ mod tests {
         );
         round_trip(&mut stream, b"0123456789").await.unwrap();
         stream.write_all(b"1234567890").await.unwrap();
-        while proxy.forwarded_bytes(Direction::ToServer) < 20 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("the server has it", async || {
+            proxy.forwarded_bytes(Direction::ToServer) == 20
+        })
+        .await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         proxy.heal();
         let _ = stream.write_all(b"abcde").await;

@@ -1,0 +1,41 @@
+//! The process of a test and its environment variables.
+
+use std::process::Command;
+
+use fastrand::Rng;
+
+/// A number from the environment, for manual runs.
+pub fn env_number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+    )
+}
+
+/// A generator with a new seed, which is printed. `ROCKETCLUSTER_SEED` repeats a run.
+pub fn seeded_rng() -> Rng {
+    let seed = env_number("ROCKETCLUSTER_SEED").unwrap_or_else(|| fastrand::u64(..));
+    println!("ROCKETCLUSTER_SEED={seed}");
+    Rng::with_seed(seed)
+}
+
+/// Runs `body` in a process without other tests. `test` is the full name of the calling test.
+pub async fn run_in_child_process(test: &str, body: impl Future<Output = ()>) {
+    const IS_CHILD: &str = "ROCKETCLUSTER_TEST_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return body.await;
+    }
+    let output = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", test])
+        .env(IS_CHILD, "1")
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    // A name that matches no test would exit with 0, too.
+    assert!(
+        output.status.success() && stdout.contains(" 1 passed"),
+        "{stdout}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}

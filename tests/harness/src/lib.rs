@@ -1,0 +1,23 @@
+//! What the integration tests share: servers in this process, requests, waits and network faults.
+//!
+//! A test waits for a condition with [`eventually`], and asserts no upper bound on wall time.
+//! Helpers panic instead of returning errors.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod client;
+mod clock;
+mod cluster;
+mod environment;
+mod ports;
+pub mod proxy;
+mod test_broker;
+mod wait;
+
+pub use client::{RecordingClient, json_body, pull_request, request, send_request};
+pub use clock::AdjustableClock;
+pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
+pub use environment::{env_number, run_in_child_process, seeded_rng};
+pub use ports::{free_port, free_ports};
+pub use test_broker::{TestBroker, TestBrokerBuilder, small_config, start_broker};
+pub use wait::{PollOutcome, TIMEOUT, eventually, eventually_blocking};

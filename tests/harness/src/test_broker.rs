@@ -1,0 +1,149 @@
+//! A broker without a name server in this process.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::{Broker, BrokerConfig, BrokerSettings};
+use store::{Clock, Disk, RealDisk, SystemClock};
+use tempfile::TempDir;
+
+use crate::client::RecordingClient;
+use crate::clock::AdjustableClock;
+
+/// A broker with small files and free ports.
+pub fn small_config(store: &Path) -> BrokerConfig {
+    BrokerConfig {
+        broker_cluster_name: "test".to_owned(),
+        bind_address: "127.0.0.1".to_owned(),
+        listen_port: 0,
+        http_port: 0,
+        store_path_root_dir: store.to_string_lossy().into_owned(),
+        mapped_file_size_commit_log: 1 << 20,
+        mapped_file_size_consume_queue: 20_000,
+        max_hash_slot_num: 1_000,
+        max_index_num: 4_000,
+        tail_ring_bytes: 1 << 20,
+        shutdown_drain_ms: 200,
+        ..BrokerConfig::default()
+    }
+}
+
+pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
+    Broker::start(BrokerSettings::new(config).unwrap())
+        .await
+        .unwrap()
+}
+
+/// `broker-a` with its store in `store` of a temporary directory.
+pub struct TestBroker {
+    pub broker: Arc<Broker>,
+    pub directory: TempDir,
+    pub admin: RecordingClient,
+}
+
+impl TestBroker {
+    pub fn builder<'a>() -> TestBrokerBuilder<'a> {
+        TestBrokerBuilder {
+            directory: None,
+            config_file: None,
+            change: Box::new(|_| {}),
+            clock: Arc::new(SystemClock),
+            disk: Arc::new(RealDisk),
+        }
+    }
+
+    pub async fn start() -> Self {
+        Self::builder().start().await
+    }
+
+    pub async fn start_with(change: impl FnOnce(&mut BrokerConfig)) -> Self {
+        Self::builder().config(change).start().await
+    }
+
+    /// A client with a new connection.
+    pub fn client(&self) -> RecordingClient {
+        RecordingClient::of(&self.broker)
+    }
+
+    /// Stops the broker in an orderly way and returns its directory.
+    pub async fn stop(self) -> TempDir {
+        self.admin.remoting.shutdown().await;
+        self.broker.shutdown().await;
+        self.directory
+    }
+}
+
+#[must_use]
+pub struct TestBrokerBuilder<'a> {
+    directory: Option<TempDir>,
+    config_file: Option<&'a str>,
+    change: Box<dyn FnOnce(&mut BrokerConfig) + 'a>,
+    clock: Arc<dyn Clock>,
+    disk: Arc<dyn Disk>,
+}
+
+impl<'a> TestBrokerBuilder<'a> {
+    /// The directory of an earlier broker.
+    pub fn directory(mut self, directory: TempDir) -> Self {
+        self.directory = Some(directory);
+        self
+    }
+
+    pub fn config(mut self, change: impl FnOnce(&mut BrokerConfig) + 'a) -> Self {
+        self.change = Box::new(change);
+        self
+    }
+
+    /// The text of a `-c` file, to which the broker may write.
+    pub fn config_file(mut self, text: &'a str) -> Self {
+        self.config_file = Some(text);
+        self
+    }
+
+    pub fn clock(mut self, clock: Arc<AdjustableClock>) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// A clock that is ahead of the machine's.
+    pub fn clock_ahead(self, by: Duration) -> Self {
+        let clock = AdjustableClock::default();
+        clock.set_forward(by);
+        self.clock(Arc::new(clock))
+    }
+
+    /// File operations that the test can make fail.
+    pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
+        self.disk = disk;
+        self
+    }
+
+    pub async fn start(self) -> TestBroker {
+        let directory = self.directory.unwrap_or_else(|| TempDir::new().unwrap());
+        let mut config = BrokerConfig {
+            broker_cluster_name: BrokerConfig::default().broker_cluster_name,
+            broker_name: "broker-a".to_owned(),
+            mapped_file_size_consume_queue: 6_000,
+            shutdown_drain_ms: 0,
+            ..small_config(&directory.path().join("store"))
+        };
+        let config_path = self.config_file.map(|text| {
+            let path = directory.path().join("broker.conf");
+            std::fs::write(&path, text).unwrap();
+            config.apply_file(&path, text.as_bytes()).unwrap();
+            path
+        });
+        (self.change)(&mut config);
+        let mut settings = BrokerSettings::new(config).unwrap();
+        settings.config_path = config_path;
+        let broker = Broker::start_on_disk(settings, self.clock, self.disk)
+            .await
+            .unwrap();
+        TestBroker {
+            admin: RecordingClient::of(&broker),
+            broker,
+            directory,
+        }
+    }
+}
