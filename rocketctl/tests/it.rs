@@ -310,7 +310,7 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
     let fewer = f.file("{mode: multi-master, nameServer: {replicas: 2}, broker: {groups: 2}}");
     let file = fewer.to_str().unwrap();
     f.fails(1, &["up", "-f", file, "--timeout", "0"]);
-    wait_until("the group to be closed", || {
+    eventually_blocking("the group to be closed", || {
         f.ok(&["status"]).contains("broker-2 takes no new messages") && permission() == "4"
     });
     assert!(f.ok(&["topic", "route", "only-there"]).contains("broker-0"));
@@ -330,7 +330,7 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
         f.up(&f.file(&spec), &[]);
     };
     let gets_sends = |broker: &str| {
-        wait_until("a send to the new broker", || {
+        eventually_blocking("a send to the new broker", || {
             f.ok(&["send", "-t", "orders", "-m", "x", "-c", "60"])
                 .contains(broker)
         });

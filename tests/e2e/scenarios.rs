@@ -87,6 +87,10 @@ scenarios! {
     a_group_comes_and_goes_while_messages_flow;
     a_new_image_rolls_everything_one_by_one;
     a_changed_key_rolls_the_brokers_one_by_one;
+    users_sign_in_and_others_are_refused;
+    topics_and_groups_are_objects;
+    a_new_dledger_group_begins_with_the_backup_of_another;
+    a_new_cluster_begins_with_the_backup_of_another;
     deleted_broker_pod_comes_back_as_it_was;
     a_deleted_cluster_leaves_only_what_it_should;
     single_master_serves_stock_clients;
@@ -99,10 +103,6 @@ scenarios! {
     a_broker_is_fenced_and_a_cluster_hibernates;
     a_copy_is_made_anew_on_request;
     an_orphaned_cluster_is_adopted;
-    topics_and_groups_are_objects;
-    a_new_cluster_begins_with_the_backup_of_another;
-    a_new_dledger_group_begins_with_the_backup_of_another;
-    users_sign_in_and_others_are_refused;
     clients_outside_and_inside_at_once;
     volumes_grow_under_load;
     a_console_comes_shows_the_cluster_and_goes;

@@ -51,7 +51,11 @@ fn no_dynamic_key_is_read_from_the_settings_of_the_start() {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
-        for (number, line) in text.lines().enumerate() {
+        for (number, line) in text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| line.contains("raw."))
+        {
             let read = |field: &String| {
                 let read = format!("raw.{field}");
                 line.match_indices(&read).any(|(at, _)| {
