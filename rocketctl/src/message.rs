@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use admin::{
-    AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues,
-    select_broker_addr, send_to, unique_id,
+    AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues, read_queues,
+    send_to, unique_id,
 };
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, GetConsumerListByGroupResponseBody, HeartbeatData,
-    MessageModel, MessageQueue, PERM_READ, SubscriptionData, TopicRouteData,
+    MessageModel, MessageQueue, SubscriptionData,
 };
 use protocol::compression::DecompressError;
 use protocol::constants::AUTO_CREATE_TOPIC_KEY_TOPIC;
@@ -288,22 +288,6 @@ fn attempts(
     let mut tried = BTreeSet::new();
     let (first, others): (Vec<_>, Vec<_>) = in_turn.partition(|(_, address)| tried.insert(address));
     first.into_iter().chain(others).take(MAX_ATTEMPTS)
-}
-
-fn read_queues(route: &TopicRouteData, topic: &str) -> BTreeMap<MessageQueue, String> {
-    let mut queues = BTreeMap::new();
-    for data in route.queue_datas.iter().filter(|q| q.perm & PERM_READ != 0) {
-        let Some(address) = select_broker_addr(route, &data.broker_name) else {
-            continue;
-        };
-        for id in 0..data.read_queue_nums.max(0) {
-            queues.insert(
-                MessageQueue::new(topic, &data.broker_name, id),
-                address.clone(),
-            );
-        }
-    }
-    queues
 }
 
 /// The queues of one member by upstream's `AllocateMessageQueueAveragely`. All members compute the
@@ -724,7 +708,7 @@ async fn read(
 
 #[cfg(test)]
 mod tests {
-    use protocol::body::{BrokerData, QueueData};
+    use protocol::body::{BrokerData, QueueData, TopicRouteData};
 
     use super::*;
 

@@ -4,12 +4,10 @@
 use std::collections::BTreeMap;
 
 use protocol::body::{
-    BrokerData, ConsumeStats, ConsumeType, ConsumerConnection, OffsetWrapper, PERM_READ,
-    PERM_WRITE, TopicRouteData,
+    BrokerData, ConsumeStats, MessageQueue, OffsetWrapper, PERM_READ, PERM_WRITE, QueueData,
+    TopicRouteData,
 };
 use protocol::constants::MASTER_ID;
-
-use super::MessageExt;
 
 /// The consumer group as which tools read messages.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
@@ -91,46 +89,37 @@ pub fn consumer_lag(stats: &ConsumeStats) -> i64 {
     stats.offset_table.values().map(OffsetWrapper::lag).sum()
 }
 
-/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`).
-/// `brokers`: the broker that has stored the message, with its group. `members` and `stats`: what
-/// brokers know of the group.
-pub fn track_type(
-    message: &MessageExt,
-    brokers: &[&str],
-    members: &ConsumerConnection,
-    stats: &ConsumeStats,
-) -> &'static str {
-    if members.consume_type == ConsumeType::ConsumeActively {
-        return "PULL";
+/// The brokers of a route: addresses as in [`select_broker_addr`], by broker name.
+pub fn route_brokers(route: &TopicRouteData) -> BTreeMap<String, String> {
+    route
+        .broker_datas
+        .iter()
+        .filter_map(|data| Some((data.broker_name.clone(), address_of(data)?)))
+        .collect()
+}
+
+/// The first `count` queues of each broker of a route, with the broker's address.
+pub(crate) fn route_queues(
+    route: &TopicRouteData,
+    topic: &str,
+    count: fn(&QueueData) -> i32,
+) -> BTreeMap<MessageQueue, String> {
+    let mut queues = BTreeMap::new();
+    for data in &route.queue_datas {
+        if let Some(address) = select_broker_addr(route, &data.broker_name) {
+            let queue = |id| MessageQueue::new(topic, &data.broker_name, id);
+            queues.extend((0..count(data)).map(|id| (queue(id), address.clone())));
+        }
     }
-    if stats.offset_table.is_empty() {
-        return "CONSUME_BROADCASTING";
-    }
-    let consumed = stats.offset_table.iter().any(|(queue, offsets)| {
-        queue.topic == message.topic
-            && queue.queue_id == message.queue_id
-            && brokers.contains(&queue.broker_name.as_str())
-            && offsets.consumer_offset > message.queue_offset
-    });
-    if !consumed {
-        return "NOT_CONSUME_YET";
-    }
-    let tag = message
-        .properties
-        .get("TAGS")
-        .map_or("null", String::as_str);
-    let wanted = members
-        .subscription_table
-        .get(&message.topic)
-        .is_none_or(|wanted| {
-            let tags = &wanted.tags_set;
-            tags.is_empty() || tags.contains("*") || tags.contains(tag)
-        });
-    if wanted {
-        "CONSUMED"
-    } else {
-        "CONSUMED_BUT_FILTERED"
-    }
+    queues
+}
+
+/// The queues that consumers may read, with the address of a broker.
+pub fn read_queues(route: &TopicRouteData, topic: &str) -> BTreeMap<MessageQueue, String> {
+    route_queues(route, topic, |data| match data.perm & PERM_READ {
+        0 => 0,
+        _ => data.read_queue_nums,
+    })
 }
 
 #[cfg(test)]

@@ -8,13 +8,14 @@ use protocol::header::{SendMessageRequestHeader, SendMessageResponseHeader};
 use protocol::message::java_string_hash;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use super::{AdminClient, AdminError, Result, header};
+use super::{AdminClient, AdminError, Result};
+use crate::client::header;
 
 /// The number of queues that a producer asks for when its first send creates the topic.
 const DEFAULT_QUEUES: i32 = 4;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn now_ms() -> i64 {
+pub(crate) fn now_ms() -> i64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .ok()
@@ -24,7 +25,9 @@ fn now_ms() -> i64 {
 
 /// A message that was stored, although a flush or a slave may have been late.
 pub struct SendResult {
+    /// A name of upstream's `SendStatus`.
     pub status: &'static str,
+    /// Where the message is.
     pub stored: SendMessageResponseHeader,
 }
 

@@ -9,13 +9,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::{AdminClient, AdminError, BrokerRuntimeInfo, masters};
+use admin::{AdminClient, AdminError, BrokerRuntimeInfo, ConsumeProgress, MissingBrokers, masters};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use protocol::body::*;
-use protocol::message::property;
 use protocol::response_code;
-use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
 /// Time that a page waits for responses.
@@ -35,8 +33,6 @@ const EVICT_AFTER: Duration = Duration::from_secs(600);
 const MAX_POINTS: usize = 360;
 /// Trends that are kept at the same time.
 const MAX_TRENDS: usize = 2_000;
-/// Topics of one group whose waiting times are asked for.
-const MAX_TIMED_TOPICS: usize = 8;
 
 /// How old a response may be on a page about one thing, and in a list.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
@@ -67,48 +63,15 @@ pub(crate) struct Cached<T> {
     pub(crate) refused: bool,
 }
 
-/// Brokers whose responses are missing on a page.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MissingBrokers {
-    /// All of them.
-    pub(crate) silent: Vec<String>,
-    /// Those that refuse to answer, for example because the user has no permission.
-    pub(crate) refused: Vec<String>,
-}
-
-impl MissingBrokers {
-    pub(crate) fn add(&mut self, broker: &str, refused: bool) {
-        self.silent.push(broker.to_owned());
-        if refused {
-            self.refused.push(broker.to_owned());
-        }
+/// Looks for missing responses among those of the brokers with these names.
+pub(crate) fn missing_brokers<'a, T: 'a>(
+    known: impl Iterator<Item = (&'a String, &'a Cached<T>)>,
+) -> MissingBrokers {
+    let mut missing = MissingBrokers::default();
+    for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
+        missing.add(broker, known.refused);
     }
-
-    /// Looks for missing responses among those of the brokers with these names.
-    pub(crate) fn of<'a, T: 'a>(known: impl Iterator<Item = (&'a String, &'a Cached<T>)>) -> Self {
-        let mut missing = Self::default();
-        for (broker, known) in known.filter(|(_, known)| known.value.is_none()) {
-            missing.add(broker, known.refused);
-        }
-        missing
-    }
-
-    /// Brokers that have not answered at all.
-    pub(crate) fn unreachable(&self) -> Vec<String> {
-        self.silent
-            .iter()
-            .filter(|broker| !self.refused.contains(broker))
-            .cloned()
-            .collect()
-    }
-
-    pub(crate) fn sort_and_dedup(&mut self) {
-        for names in [&mut self.silent, &mut self.refused] {
-            names.sort();
-            names.dedup();
-        }
-    }
+    missing
 }
 
 /// Why a request has no response.
@@ -175,7 +138,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
 
     async fn get<F>(
         &self,
-        look: &CacheReader,
+        cache: &CacheReader,
         address: &str,
         subject: &str,
         fresh: Duration,
@@ -202,7 +165,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
                 let (done, running) = watch::channel(());
                 entry.asked = Some(now);
                 entry.running = Some(running);
-                let (memo, servers, key) = (self.0.clone(), look.servers.clone(), key.clone());
+                let (memo, servers, key) = (self.0.clone(), cache.servers.clone(), key.clone());
                 let request = ask(servers.admin.clone());
                 tokio::spawn(async move {
                     let response = servers.request(&key.0, request).await;
@@ -218,7 +181,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
             entry.running.clone().filter(|_| !silent)
         };
         if let Some(mut running) = waiting {
-            let _ = tokio::time::timeout_at(look.until, running.changed()).await;
+            let _ = tokio::time::timeout_at(cache.until, running.changed()).await;
         }
         let entries = self.0.lock();
         let Some(entry) = entries.get(&key) else {
@@ -329,14 +292,6 @@ pub(crate) struct BrokerReport {
     pub(crate) runtime: BrokerRuntimeInfo,
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) election: Option<DLedgerStatus>,
-}
-
-/// What one broker knows of a consumer group.
-#[derive(Debug, Default)]
-pub(crate) struct ConsumeProgress {
-    pub(crate) stats: ConsumeStats,
-    /// For how long the next message of a queue has been waiting, in milliseconds.
-    pub(crate) waits: MessageQueueMap<i64>,
 }
 
 /// Messages that a broker holds back.
@@ -622,7 +577,7 @@ impl CacheReader {
         let values = known.iter().filter_map(|known| known.value.as_ref());
         let names = values.flat_map(|groups| groups.1.iter().cloned()).collect();
         let brokers = masters.iter().map(|(broker, _)| broker);
-        Ok((names, MissingBrokers::of(brokers.zip(&known))))
+        Ok((names, missing_brokers(brokers.zip(&known))))
     }
 
     pub(crate) async fn group_config(
@@ -646,7 +601,7 @@ impl CacheReader {
         fresh: Duration,
     ) -> Cached<ConsumeProgress> {
         let (broker, name) = (address.to_owned(), group.to_owned());
-        let ask = |admin: AdminClient| async move { progress(&admin, &broker, &name).await };
+        let ask = |admin: AdminClient| async move { admin.consume_progress(&broker, &name).await };
         self.cluster
             .progress
             .get(self, address, group, fresh, ask)
@@ -756,19 +711,8 @@ impl CacheReader {
         address: &str,
         queue: &MessageQueue,
     ) -> Cached<Vec<String>> {
-        const MESSAGES: i32 = 32;
-        let (broker, asked) = (address.to_owned(), queue.clone());
-        let ask = |admin: AdminClient| async move {
-            let (topic, id) = (&asked.topic, asked.queue_id);
-            let end = admin.max_offset(&broker, topic, id).await?;
-            let from = (end - i64::from(MESSAGES)).max(0);
-            let (found, _) = admin.pull(&broker, topic, id, from, MESSAGES).await?;
-            let tag = |m: &admin::MessageExt| m.properties.get(property::TAGS).cloned();
-            Ok(found
-                .iter()
-                .map(|message| tag(message).unwrap_or_default())
-                .collect())
-        };
+        let (broker, sampled) = (address.to_owned(), queue.clone());
+        let ask = |admin: AdminClient| async move { admin.newest_tags(&broker, &sampled).await };
         let subject = format!("{}\n{}", queue.topic, queue.queue_id);
         self.cluster
             .newest
@@ -809,44 +753,4 @@ fn unless_forbidden<T>(response: Result<T, AdminError>) -> Result<Option<T>, Adm
         Err(AdminError::Refused { code, .. }) if code != response_code::NO_PERMISSION => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-async fn progress(
-    admin: &AdminClient,
-    broker: &str,
-    group: &str,
-) -> Result<ConsumeProgress, AdminError> {
-    let stats = match admin.consume_stats(broker, group, None).await {
-        Ok(stats) => stats,
-        // This broker does not know the group.
-        Err(AdminError::Refused {
-            code:
-                response_code::CONSUMER_NOT_ONLINE
-                | response_code::SUBSCRIPTION_GROUP_NOT_EXIST
-                | response_code::TOPIC_NOT_EXIST,
-            ..
-        }) => ConsumeStats::default(),
-        Err(error) => return Err(error),
-    };
-    let behind: BTreeSet<&String> = stats
-        .offset_table
-        .iter()
-        .filter(|(_, offsets)| offsets.lag() > 0)
-        .map(|(queue, _)| &queue.topic)
-        .collect();
-    let spans = behind
-        .into_iter()
-        .take(MAX_TIMED_TOPICS)
-        .map(|topic| admin.consume_time_span(broker, group, topic));
-    let now = now_ms();
-    let waits = join_all(spans)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        // If the next message is deleted already, brokers subtract −1 from the current time.
-        .filter(|span| (0..now).contains(&span.delay_time))
-        .map(|span| (span.message_queue, span.delay_time))
-        .collect();
-    Ok(ConsumeProgress { stats, waits })
 }

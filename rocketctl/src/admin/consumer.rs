@@ -1,12 +1,9 @@
 //! The command `consumer progress`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use admin::{AdminClient, AdminError, consumer_lag, is_system_group};
+use admin::{AdminClient, GroupSummary, consumer_lag};
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use protocol::body::{ConsumeStats, MessageQueue};
-use protocol::response_code;
 use serde_json::{Value, json};
 
 use crate::client::admin;
@@ -37,36 +34,8 @@ pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<
     }
 }
 
-/// The statistics of a group from all brokers; `None` if no broker knows the group.
-pub(crate) async fn stats(
-    admin: &AdminClient,
-    group: &str,
-    topic: Option<&str>,
-) -> Result<Option<ConsumeStats>> {
-    let mut sum: Option<ConsumeStats> = None;
-    for address in admin.masters(None).await?.values() {
-        match admin.consume_stats(address, group, topic).await {
-            Ok(stats) => {
-                let sum = sum.get_or_insert_with(ConsumeStats::default);
-                sum.consume_tps += stats.consume_tps;
-                sum.offset_table.extend(stats.offset_table);
-            }
-            // This broker does not know the group.
-            Err(AdminError::Refused {
-                code:
-                    response_code::CONSUMER_NOT_ONLINE
-                    | response_code::SUBSCRIPTION_GROUP_NOT_EXIST
-                    | response_code::TOPIC_NOT_EXIST,
-                ..
-            }) => {}
-            Err(e) => return Err(e.into()),
-        }
-    }
-    Ok(sum)
-}
-
 async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {
-    let Some(stats) = stats(admin, group, args.topic.as_deref()).await? else {
+    let Some(stats) = admin.group_stats(group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")
     };
     let rows: Vec<(&MessageQueue, Value)> = stats
@@ -113,43 +82,30 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
 }
 
 async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
-    let masters = admin.masters(None).await?;
-    let mut groups = BTreeSet::new();
-    for address in masters.values() {
-        groups.extend(
-            admin
-                .subscription_groups(address)
-                .await?
-                .subscription_group_table
-                .into_keys(),
-        );
-    }
-    groups.retain(|group| !is_system_group(group));
-    let mut found: BTreeMap<String, (usize, f64, i64)> = BTreeMap::new();
-    for group in groups {
-        let mut members = BTreeSet::new();
-        for address in masters.values() {
-            if let Some(connection) = admin.consumer_connection(address, &group).await? {
-                members.extend(connection.connection_set.into_iter().map(|c| c.client_id));
-            }
-        }
-        let stats = stats(admin, &group, None).await?.unwrap_or_default();
-        found.insert(
-            group,
-            (members.len(), stats.consume_tps, consumer_lag(&stats)),
-        );
-    }
-    let json: Vec<Value> = found.iter().map(|(g, (count, tps, diff))| json!({"group": g, "count": count, "consumeTps": tps, "diffTotal": diff})).collect();
+    let groups = admin.group_summaries().await?;
+    let json: Vec<Value> = groups
+        .iter()
+        .map(|g| {
+            json!({
+                "group": g.group, "count": g.members, "consumeTps": g.consume_tps,
+                "diffTotal": g.lag,
+            })
+        })
+        .collect();
     output.show(&json, || {
-        let mut table = TextTable::new(["#Group", "#Count", "#TPS", "#Diff Total"]);
-        for (group, (count, tps, diff)) in &found {
-            let count = if *count == 0 {
-                "OFFLINE".to_owned()
-            } else {
-                count.to_string()
-            };
-            table.row([group.clone(), count, format!("{tps:.2}"), diff.to_string()]);
-        }
-        table.print();
+        print_groups(["#Group", "#Count", "#TPS", "#Diff Total"], &groups)
     })
+}
+
+fn print_groups(header: [&str; 4], groups: &[GroupSummary]) {
+    let mut table = TextTable::new(header);
+    for row in groups {
+        let members = match row.members {
+            0 => "OFFLINE".to_owned(),
+            count => count.to_string(),
+        };
+        let tps = format!("{:.2}", row.consume_tps);
+        table.row([row.group.clone(), members, tps, row.lag.to_string()]);
+    }
+    table.print();
 }

@@ -1,9 +1,8 @@
 //! The commands `message view` and `message query`.
 
-use admin::{AdminClient, MessageExt, select_broker_addr};
+use admin::MessageExt;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use protocol::body::TopicRouteData;
 use protocol::message::MessageId;
 use serde_json::{Value, json};
 
@@ -46,17 +45,10 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
     match command {
         MessageCommand::View(args) => {
             let found = match &args.topic {
-                Some(topic) => query(
-                    &admin,
-                    &admin.require_route(topic).await?,
-                    topic,
-                    &args.id,
-                    1,
-                    true,
-                )
-                .await?
-                .into_iter()
-                .next(),
+                Some(topic) => {
+                    let route = admin.require_route(topic).await?;
+                    admin.find_message(&route, topic, &args.id).await?
+                }
                 None => {
                     let id = MessageId::parse(&args.id).with_context(|| {
                         format!(
@@ -74,7 +66,9 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
         }
         MessageCommand::Query(args) => {
             let route = admin.require_route(&args.topic).await?;
-            let found = query(&admin, &route, &args.topic, &args.key, args.max, false).await?;
+            let found = admin
+                .query_topic(&route, &args.topic, &args.key, args.max, false)
+                .await?;
             let values: Vec<Value> = found.iter().map(value).collect();
             args.output.show(&values, || {
                 let mut table =
@@ -93,31 +87,6 @@ pub(crate) async fn run(name_servers: &str, command: MessageCommand) -> Result<(
             })
         }
     }
-}
-
-/// Asks every broker that has queues of the topic.
-pub(crate) async fn query(
-    admin: &AdminClient,
-    route: &TopicRouteData,
-    topic: &str,
-    key: &str,
-    max: i32,
-    unique: bool,
-) -> Result<Vec<MessageExt>> {
-    let mut found = Vec::new();
-    for broker in &route.broker_datas {
-        let Some(address) = select_broker_addr(route, &broker.broker_name) else {
-            continue;
-        };
-        found.extend(
-            admin
-                .query_message(&address, topic, key, max, (0, i64::MAX), unique)
-                .await?,
-        );
-    }
-    found.sort_by_key(|m| m.store_timestamp);
-    found.truncate(usize::try_from(max).unwrap_or(0));
-    Ok(found)
 }
 
 pub(crate) fn value(m: &MessageExt) -> Value {

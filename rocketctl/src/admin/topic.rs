@@ -1,7 +1,7 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
-use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
-use anyhow::{Context as _, Result, bail, ensure};
+use admin::{MAX_NAME_LENGTH, OrderConfUpdate, is_system_topic, is_valid_name, perm_text};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
@@ -98,8 +98,15 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                 write_queue_nums: args.write_queues.unwrap_or(args.queues).into(),
                 ..TopicConfig::new(&args.topic, i32::from(args.queues), perm)
             };
+            let update = match args.broker {
+                Some(_) => OrderConfUpdate::Merge,
+                None => OrderConfUpdate::Replace,
+            };
+            admin
+                .apply_topic(&masters, &config, None, update)
+                .await
+                .into_result()?;
             for address in &masters {
-                admin.create_topic(address, &config).await?;
                 say!("create topic to {address} success.");
             }
             Ok(())
@@ -164,17 +171,10 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
         }
         TopicCommand::Delete(args) => {
             let masters = admin.masters(args.cluster.as_deref()).await?;
-            // The brokers come first, because a broker that still has the topic would register it
-            // again.
-            for address in masters.values() {
-                admin.delete_topic_in_broker(address, &args.topic).await?;
-            }
             admin
-                .delete_topic_in_name_servers(&args.topic, args.cluster.as_deref())
+                .delete_topic(masters.values(), &args.topic, args.cluster.as_deref())
                 .await
-                .context(
-                    "the topic is deleted on the brokers, but name servers may still list it",
-                )?;
+                .into_result()?;
             say!("delete topic [{}] success.", args.topic);
             Ok(())
         }

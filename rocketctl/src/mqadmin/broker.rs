@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use super::java::{self, MqadminTable, TableLayout};
 use super::topic::{groups_of, is_retry_or_dlq};
 use super::{BROKER, CLUSTER, CommandContext, MqadminCommand, flag, repeat, required, value};
-use crate::admin::consumer::stats;
 
 const ANY_CLUSTER: super::OptionSpec = value(
     'c',
@@ -491,7 +490,9 @@ async fn stats_all(call: CommandContext) -> Result<()> {
                 continue;
             }
             let left = consumer_lag(
-                &stats(&call.admin, &group, Some(topic))
+                &call
+                    .admin
+                    .group_stats(&group, Some(topic))
                     .await?
                     .unwrap_or_default(),
             );

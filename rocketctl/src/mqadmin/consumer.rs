@@ -13,12 +13,11 @@ use protocol::{LanguageCode, version_name};
 use serde_json::{Value, json};
 
 use super::java::{self, MqadminTable, TableLayout};
-use super::topic::{delete_everywhere, read_list};
+use super::topic::read_list;
 use super::{
     BROKER, CLUSTER, CommandContext, MqadminCommand, OptionKind, ROUTE_OF, flag, opt, repeat,
     required, value,
 };
-use crate::admin::consumer::stats;
 
 const GROUP: super::OptionSpec = required('g', "consumerGroup", "Consumer group");
 const GROUP_NAME: super::OptionSpec = required('g', "groupName", "Consumer group");
@@ -330,8 +329,12 @@ async fn delete(call: CommandContext) -> Result<()> {
         }
     }
     if let (None, Some(cluster)) = (call.get("brokerAddr"), call.get("clusterName")) {
+        let masters = call.admin.masters(Some(cluster)).await?;
         for kind in ["%RETRY%", "%DLQ%"] {
-            delete_everywhere(&call, cluster, &format!("{kind}{group}")).await?;
+            call.admin
+                .delete_topic(masters.values(), &format!("{kind}{group}"), Some(cluster))
+                .await
+                .into_result()?;
         }
     }
     Ok(())
@@ -421,7 +424,7 @@ pub(super) async fn consume_stats(
     group: &str,
     topic: Option<&str>,
 ) -> Result<ConsumeStats> {
-    let found = stats(&call.admin, group, topic).await?;
+    let found = call.admin.group_stats(group, topic).await?;
     let found = found.with_context(|| format!("no broker knows the consumer group {group}"))?;
     if found.offset_table.is_empty() {
         let connection = connection(call, group).await;
@@ -527,7 +530,11 @@ async fn groups(call: CommandContext) -> Result<()> {
         let Some(group) = topic.strip_prefix("%RETRY%") else {
             continue;
         };
-        let stats = stats(&call.admin, group, None).await?.unwrap_or_default();
+        let stats = call
+            .admin
+            .group_stats(group, None)
+            .await?
+            .unwrap_or_default();
         let connection = connection(&call, group).await.ok();
         let (mut kind, mut model) = ("", "");
         let mut version = "OFFLINE".to_owned();
@@ -945,7 +952,13 @@ async fn monitor(call: CommandContext) -> Result<()> {
             let Some(group) = topic.strip_prefix("%RETRY%") else {
                 continue;
             };
-            let behind = consumer_lag(&stats(&call.admin, group, None).await?.unwrap_or_default());
+            let behind = consumer_lag(
+                &call
+                    .admin
+                    .group_stats(group, None)
+                    .await?
+                    .unwrap_or_default(),
+            );
             if behind > 0 {
                 let at = java::seconds(java::parse_time("now")?);
                 say!("{at} {group} has {behind} messages to consume");

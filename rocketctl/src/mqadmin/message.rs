@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use admin::{MessageExt, select_broker_addr, track_type};
+use admin::{MessageExt, read_queues, select_broker_addr, track_type};
 use anyhow::{Context, Result, bail};
-use protocol::body::{ConsumeType, MessageQueue, PERM_READ, TopicRouteData};
+use protocol::body::{ConsumeType, MessageQueue, TopicRouteData};
 use protocol::header::PullMessageResponseHeader;
-use protocol::message::{MessageId, property};
+use protocol::message::property;
 use serde_json::{Value, json};
 
 use super::consumer::{connection, running_info};
@@ -14,7 +14,7 @@ use super::java::{self, MqadminTable, TableLayout};
 use super::produce::MqadminProducer;
 use super::topic::groups_of;
 use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, broker, flag, required, value};
-use crate::admin::message::{query, value as as_json};
+use crate::admin::message::value as as_json;
 use crate::message::shown_body;
 
 const BEGIN: super::OptionSpec = value(
@@ -185,13 +185,6 @@ pub(super) const COMMANDS: &[MqadminCommand] = &[
     ),
 ];
 
-fn unique_id(message: &MessageExt) -> &str {
-    message
-        .properties
-        .get("UNIQ_KEY")
-        .unwrap_or(&message.msg_id)
-}
-
 fn named<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
@@ -312,7 +305,8 @@ impl MessageDetails {
 fn body_file(message: &MessageExt) -> Result<String> {
     const BODY_DIR: &str = "/tmp/rocketmq/msgbodys";
     // The id comes from the network and becomes a part of the path.
-    let id: String = unique_id(message)
+    let id: String = message
+        .unique_id()
         .chars()
         .filter(char::is_ascii_alphanumeric)
         .collect();
@@ -346,33 +340,6 @@ async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData>
     Ok(call.admin.require_route(routed).await?)
 }
 
-/// Finds a message by its unique id or by its offset id.
-async fn find(
-    call: &CommandContext,
-    route: &TopicRouteData,
-    topic: &str,
-    id: &str,
-) -> Result<Option<MessageExt>> {
-    if let Some(found) = query(&call.admin, route, topic, id, 1, true).await?.pop() {
-        return Ok(Some(found));
-    }
-    let Some(id) = MessageId::parse(id) else {
-        return Ok(None);
-    };
-    // A unique id can look like an offset id with a random address, so the address must be a broker
-    // of the topic.
-    let host = id.host.to_string();
-    if !route
-        .broker_datas
-        .iter()
-        .any(|broker| broker.broker_addrs.values().any(|address| *address == host))
-    {
-        return Ok(None);
-    }
-    let found = call.admin.view_message(&host, id.offset).await?;
-    Ok(found.filter(|message| message.topic == topic))
-}
-
 async fn by_id(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
@@ -384,7 +351,7 @@ async fn by_id(call: CommandContext) -> Result<()> {
         .map(str::trim)
         .filter(|id| !id.is_empty())
     {
-        let message = find(&call, &route, topic, id).await?;
+        let message = call.admin.find_message(&route, topic, id).await?;
         found.push(message.with_context(|| format!("{topic} has no message with the id {id}"))?);
     }
     if let (Some(group), Some(client)) = (call.get("consumerGroup"), call.get("clientId")) {
@@ -396,7 +363,7 @@ async fn by_id(call: CommandContext) -> Result<()> {
             let (queue, id, sent) = producer.resend(message).await?;
             say!(
                 "prepare resend msg. originalMsgId={} SendResult [sendStatus={}, msgId={id}, offsetMsgId={}, messageQueue={}, queueOffset={}]",
-                unique_id(message),
+                message.unique_id(),
                 sent.status,
                 sent.stored.msg_id,
                 java::queue(&queue),
@@ -469,15 +436,10 @@ async fn by_key(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = route_for(&call, topic).await?;
     let most = call.number("maxNum")?.unwrap_or(64);
-    let mut found = query(
-        &call.admin,
-        &route,
-        topic,
-        call.require("msgKey"),
-        most,
-        false,
-    )
-    .await?;
+    let mut found = call
+        .admin
+        .query_topic(&route, topic, call.require("msgKey"), most, false)
+        .await?;
     retain_in_time_range(&call, &mut found)?;
     if found.is_empty() {
         bail!(
@@ -488,7 +450,7 @@ async fn by_key(call: CommandContext) -> Result<()> {
     let mut listing = MqadminTable::new(&KEYS);
     for message in &found {
         listing.row([
-            json!(unique_id(message)),
+            json!(message.unique_id()),
             json!(message.queue_id),
             json!(message.queue_offset),
         ]);
@@ -510,7 +472,10 @@ fn retain_in_time_range(call: &CommandContext, found: &mut Vec<MessageExt>) -> R
 async fn by_unique_key(call: CommandContext) -> Result<()> {
     let (topic, id) = (call.require("topic"), call.require("msgId"));
     let route = route_for(&call, topic).await?;
-    let mut found = query(&call.admin, &route, topic, id, MAX_MESSAGES_PER_ID, true).await?;
+    let mut found = call
+        .admin
+        .query_topic(&route, topic, id, MAX_MESSAGES_PER_ID, true)
+        .await?;
     if found.is_empty() {
         bail!("{topic} has no message with the unique id {id}");
     }
@@ -594,15 +559,16 @@ async fn trace(call: CommandContext) -> Result<()> {
     let topic = call.get("traceTopic").unwrap_or("RMQ_SYS_TRACE_TOPIC");
     let id = call.require("msgId");
     let route = call.admin.require_route(topic).await?;
-    let mut found = query(
-        &call.admin,
-        &route,
-        topic,
-        id,
-        call.number("maxNum")?.unwrap_or(64),
-        false,
-    )
-    .await?;
+    let mut found = call
+        .admin
+        .query_topic(
+            &route,
+            topic,
+            id,
+            call.number("maxNum")?.unwrap_or(64),
+            false,
+        )
+        .await?;
     retain_in_time_range(&call, &mut found)?;
     let mut produced = Vec::new();
     let mut consumed: BTreeMap<String, Vec<[Value; 6]>> = BTreeMap::new();
@@ -726,29 +692,6 @@ fn status(found: &[MessageExt], offset: i64, header: &PullMessageResponseHeader)
     }
 }
 
-/// The readable queues of a topic, with the address of a broker for each.
-fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
-    let mut queues = Vec::new();
-    for data in route
-        .queue_datas
-        .iter()
-        .filter(|data| data.perm & PERM_READ != 0)
-    {
-        let Some(address) = select_broker_addr(route, &data.broker_name) else {
-            continue;
-        };
-        let ids = 0..data.read_queue_nums;
-        queues.extend(ids.map(|id| {
-            (
-                MessageQueue::new(topic, &data.broker_name, id),
-                address.clone(),
-            )
-        }));
-    }
-    queues.sort();
-    queues
-}
-
 /// Whether a message has one of the tags in an expression such as `TagA || TagB`.
 fn matches_tags(expression: Option<&str>, message: &MessageExt) -> bool {
     let expression = expression.unwrap_or("*");
@@ -764,7 +707,7 @@ fn line(message: &MessageExt, broker_name: &str, body: bool) -> String {
     } else {
         "NOT PRINT BODY".to_owned()
     };
-    let id = unique_id(message);
+    let id = message.unique_id();
     format!(
         "MSGID: {id} {} BODY: {body}",
         java::message(message, broker_name, &message.msg_id)
@@ -781,7 +724,7 @@ async fn print(call: CommandContext) -> Result<()> {
         .await?;
     let table = call.output == crate::output::OutputFormat::Table;
     let mut all = Vec::new();
-    for (queue, address) in queues(&route, topic) {
+    for (queue, address) in read_queues(&route, topic) {
         let mut range = QueueRange::new(&call, queue, address).await?;
         let name = java::queue(&range.queue);
         if table {
@@ -884,7 +827,7 @@ async fn consume(call: CommandContext) -> Result<()> {
         bail!("--offset is one of a single queue: give --queueId, too");
     }
     let route = call.admin.require_route(topic).await?;
-    let chosen: Vec<_> = queues(&route, topic)
+    let chosen: Vec<_> = read_queues(&route, topic)
         .into_iter()
         .filter(|(queue, _)| {
             name.is_none_or(|name| name == queue.broker_name)

@@ -1,9 +1,7 @@
 //! Commands for the offsets of consumer groups.
 
-use admin::select_broker_addr;
+use admin::{OffsetResetTarget, route_brokers, select_broker_addr};
 use anyhow::{Context, Result, bail};
-use protocol::body::MessageQueue;
-use protocol::response_code::CONSUMER_NOT_ONLINE;
 use serde_json::json;
 
 use super::consumer::consume_stats;
@@ -12,8 +10,6 @@ use super::{CommandContext, MqadminCommand, ROUTE_OF, TOPIC, required, value};
 
 const GROUP: super::OptionSpec = required('g', "group", "Consumer group");
 const FORCE: super::OptionSpec = value('f', "force", "false: only back, never forward");
-/// The timestamp that means the end of each queue.
-const END: i64 = -1;
 
 pub(super) const COMMANDS: &[MqadminCommand] = &[
     MqadminCommand::query(
@@ -99,109 +95,47 @@ const SKIPPED: TableLayout = written!("#rollbackOffset");
 /// to.
 async fn reset(
     call: &CommandContext,
-    timestamp_ms: i64,
+    target: OffsetResetTarget,
     written: &'static TableLayout,
 ) -> Result<(MqadminTable, bool)> {
     let (group, topic) = (call.require("group"), call.require("topic"));
     let force = call.parse_bool("force").unwrap_or(true);
-    let route = call
-        .admin
-        .require_route(call.get("cluster").unwrap_or(topic))
-        .await?;
-    let only = call.matches.try_get_one::<String>("broker").ok().flatten();
-    let mut brokers: Vec<(&str, String)> = route
-        .broker_datas
-        .iter()
-        .filter_map(|broker| {
-            Some((
-                broker.broker_name.as_str(),
-                select_broker_addr(&route, &broker.broker_name)?,
-            ))
-        })
-        .filter(|(_, address)| only.is_none_or(|only| only == address))
-        .collect();
-    brokers.sort();
-    if brokers.is_empty() {
+    let routed = call.get("cluster").unwrap_or(topic);
+    let mut route = call.admin.require_route(routed).await?;
+    if let Ok(Some(only)) = call.matches.try_get_one::<String>("broker") {
+        let addresses = route_brokers(&route);
+        route
+            .broker_datas
+            .retain(|broker| addresses.get(&broker.broker_name) == Some(only));
+    }
+    if route.broker_datas.is_empty() {
         bail!("no broker with the topic {topic} can be asked");
     }
-    let mut told = MqadminTable::new(&BROKER_RESET);
-    let mut offline = false;
-    for (_, address) in &brokers {
-        match call
-            .admin
-            .reset_offset(address, group, topic, timestamp_ms, force)
-            .await
-        {
-            Ok(offsets) => {
-                for (queue, offset) in offsets.iter() {
-                    told.row([
-                        json!(queue.broker_name),
-                        json!(queue.queue_id),
-                        json!(offset),
-                    ]);
-                }
-            }
-            Err(error) if error.code() == Some(CONSUMER_NOT_ONLINE) => offline = true,
-            Err(error) => return Err(error.into()),
+    let mut queues = Vec::new();
+    for (_, outcome) in call
+        .admin
+        .reset_offsets(&route, group, topic, target, force)
+        .await
+    {
+        queues.extend(outcome?);
+    }
+    let by_broker = queues.is_empty() || queues.iter().any(|reset| reset.offline.is_none());
+    let mut listing = MqadminTable::new(if by_broker { &BROKER_RESET } else { written });
+    for reset in queues {
+        let (name, id) = (json!(reset.queue.broker_name), json!(reset.queue.queue_id));
+        match reset.offline.filter(|_| !by_broker) {
+            Some((before, wanted)) => listing.row([
+                name,
+                id,
+                json!(before.broker_offset),
+                json!(before.consumer_offset),
+                json!(wanted),
+                json!(reset.offset),
+            ]),
+            None => listing.row([name, id, json!(reset.offset)]),
         }
     }
-    if !offline {
-        return Ok((told, true));
-    }
-    let mut listing = MqadminTable::new(written);
-    for (name, address) in brokers {
-        let stats = call.admin.consume_stats(&address, group, None).await?;
-        let mut queues: Vec<(MessageQueue, i64, i64)> = stats
-            .offset_table
-            .0
-            .into_iter()
-            .filter(|(queue, _)| queue.topic == topic)
-            .map(|(queue, offsets)| (queue, offsets.broker_offset, offsets.consumer_offset))
-            .collect();
-        if queues.is_empty() {
-            // The group has no offsets for this topic yet.
-            let all = call
-                .admin
-                .topic_stats(&address, topic)
-                .await?
-                .offset_table
-                .0;
-            queues = all
-                .into_iter()
-                .map(|(queue, o)| (queue, o.max_offset, o.min_offset))
-                .collect();
-        }
-        for (queue, end, consumer) in queues {
-            let at = match timestamp_ms {
-                END => {
-                    call.admin
-                        .max_offset(&address, topic, queue.queue_id)
-                        .await?
-                }
-                time => {
-                    call.admin
-                        .search_offset(&address, topic, queue.queue_id, time)
-                        .await?
-                }
-            };
-            let mut offset = consumer;
-            if force || at <= consumer {
-                offset = at;
-                call.admin
-                    .update_consumer_offset(&address, group, topic, queue.queue_id, at)
-                    .await?;
-            }
-            listing.row([
-                json!(name),
-                json!(queue.queue_id),
-                json!(end),
-                json!(consumer),
-                json!(at),
-                json!(offset),
-            ]);
-        }
-    }
-    Ok((listing, false))
+    Ok((listing, by_broker))
 }
 
 async fn by_time(call: CommandContext) -> Result<()> {
@@ -236,7 +170,11 @@ async fn by_time(call: CommandContext) -> Result<()> {
     if call.get("offset").is_some() {
         bail!("--offset is one of a single queue: give --broker and --queue, too");
     }
-    let (listing, told) = reset(&call, time, &RESET).await?;
+    let target = match time {
+        -1 => OffsetResetTarget::End,
+        ms => OffsetResetTarget::Time(ms),
+    };
+    let (listing, told) = reset(&call, target, &RESET).await?;
     call.output.show(&listing.json(), || {
         let (begin, name) = if told { ("start reset", "group") } else { ("reset", "consumerGroup") };
         let comma = if told { "," } else { "" };
@@ -246,7 +184,7 @@ async fn by_time(call: CommandContext) -> Result<()> {
 }
 
 async fn skip(call: CommandContext) -> Result<()> {
-    let (listing, _) = reset(&call, END, &SKIPPED).await?;
+    let (listing, _) = reset(&call, OffsetResetTarget::End, &SKIPPED).await?;
     call.show(&listing)
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin::select_broker_addr;
+use admin::{OrderConfUpdate, read_queues, select_broker_addr};
 use anyhow::{Context, Result, bail};
 use protocol::body::{
     CreateTopicListRequestBody, MessageQueue, PERM_READ, PERM_WRITE, TopicConfig, TopicRouteData,
@@ -148,51 +148,25 @@ async fn update(call: CommandContext) -> Result<()> {
         ..TopicConfig::default()
     };
     let attributes = call.get("attributes");
-    for address in &masters {
-        call.admin.change_topic(address, &topic, attributes).await?;
+    let broker = call.get("brokerAddr");
+    let (update, scope) = match broker {
+        Some(_) => (OrderConfUpdate::Merge, "broker"),
+        None => (OrderConfUpdate::Replace, "cluster"),
+    };
+    let order_conf = call
+        .admin
+        .apply_topic(&masters, &topic, attributes, update)
+        .await
+        .into_result()?;
+    let created = |address: &str| say!("create topic to {address} success.");
+    if broker.is_none() {
+        masters.iter().for_each(|address| created(address));
     }
-    let said = |address: &str| say!("create topic to {address} success.");
-    if call.get("brokerAddr").is_none() {
-        masters.iter().for_each(|address| said(address));
+    if let Some(entries) = order_conf {
+        say!("set {scope} orderConf. isOrder=true, orderConf=[{entries}]");
     }
-    if topic.order {
-        let info = call.admin.cluster_info().await?;
-        let names = info.broker_addr_table.values().filter(|broker| {
-            broker
-                .broker_addrs
-                .get(&MASTER_ID)
-                .is_some_and(|master| masters.contains(master))
-        });
-        let mut queues: BTreeMap<String, String> = names
-            .map(|broker| {
-                (
-                    broker.broker_name.clone(),
-                    topic.write_queue_nums.to_string(),
-                )
-            })
-            .collect();
-        let own = text(&queues);
-        if call.get("brokerAddr").is_some() {
-            // The entries of other brokers remain.
-            if let Some(before) = call
-                .admin
-                .get_kv(ORDER_TOPIC_CONFIG, &topic.topic_name)
-                .await?
-            {
-                for (name, number) in before.split(';').filter_map(|one| one.split_once(':')) {
-                    queues.entry(name.to_owned()).or_insert(number.to_owned());
-                }
-            }
-            say!("set broker orderConf. isOrder=true, orderConf=[{own}]");
-        } else {
-            say!("set cluster orderConf. isOrder=true, orderConf=[{own}]");
-        }
-        call.admin
-            .put_kv(ORDER_TOPIC_CONFIG, &topic.topic_name, &text(&queues))
-            .await?;
-    }
-    if let Some(address) = call.get("brokerAddr") {
-        said(address);
+    if let Some(address) = broker {
+        created(address);
     }
     let changes: Vec<String> = attributes
         .iter()
@@ -207,15 +181,6 @@ async fn update(call: CommandContext) -> Result<()> {
         .collect();
     say!("{}", java::topic(&topic, &changes.join(", ")));
     Ok(())
-}
-
-/// The value for an ordered topic, such as `broker-a:4;broker-b:4`.
-fn text(queues: &BTreeMap<String, String>) -> String {
-    let each: Vec<String> = queues
-        .iter()
-        .map(|(name, number)| format!("{name}:{number}"))
-        .collect();
-    each.join(";")
 }
 
 /// Reads a JSON array from a file. Missing fields of its objects have their defaults.
@@ -240,25 +205,13 @@ async fn update_list(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a topic from the brokers, and then from the name servers. In the other order, brokers
-/// would register the topic again.
-pub(super) async fn delete_everywhere(
-    call: &CommandContext,
-    cluster: &str,
-    topic: &str,
-) -> Result<()> {
-    for address in call.admin.masters(Some(cluster)).await?.values() {
-        call.admin.delete_topic_in_broker(address, topic).await?;
-    }
-    Ok(call
-        .admin
-        .delete_topic_in_name_servers(topic, Some(cluster))
-        .await?)
-}
-
 async fn delete(call: CommandContext) -> Result<()> {
     let (topic, cluster) = (call.require("topic"), call.require("clusterName"));
-    delete_everywhere(&call, cluster, topic).await?;
+    let masters = call.admin.masters(Some(cluster)).await?;
+    call.admin
+        .delete_topic(masters.values(), topic, Some(cluster))
+        .await
+        .into_result()?;
     say!("delete topic [{topic}] from cluster [{cluster}] success.");
     say!("delete topic [{topic}] from NameServer success.");
     Ok(())
@@ -503,16 +456,7 @@ async fn list(call: CommandContext) -> Result<()> {
 async fn allocate_queues(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let route = call.admin.require_route(topic).await?;
-    let readable = route
-        .queue_datas
-        .iter()
-        .filter(|data| data.perm & PERM_READ != 0);
-    let mut queues: Vec<MessageQueue> = readable
-        .flat_map(|data| {
-            (0..data.read_queue_nums).map(|id| MessageQueue::new(topic, &data.broker_name, id))
-        })
-        .collect();
-    queues.sort();
+    let queues: Vec<_> = read_queues(&route, topic).into_keys().collect();
     let members: BTreeSet<String> = call
         .require("ipList")
         .split(',')

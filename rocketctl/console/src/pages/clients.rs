@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use admin::MissingBrokers;
 use protocol::body::ProducerTableInfo;
 use protocol::version_name;
 use serde::Serialize;
 
 use super::Pagination;
-use crate::cache::MissingBrokers;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

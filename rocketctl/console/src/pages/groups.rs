@@ -1,18 +1,11 @@
 //! Consumer groups: their members, and how far they are behind.
 
-use std::collections::BTreeMap;
-
-use protocol::body::{
-    ConsumerConnection, ConsumerRunningInfo, MessageQueue, SubscriptionData,
-    SubscriptionGroupConfig,
-};
-use protocol::version_name;
+use admin::{ConsumeProgress, GroupDescription, MissingBrokers, QueueProgressRow};
 use serde::Serialize;
 
-use super::diagnosis::DiagnosisFinding;
 use super::topics::{SMALL_BACKLOG, percent};
 use super::{Pagination, rate};
-use crate::cache::{Cached, ConsumeProgress, MissingBrokers};
+use crate::cache::Cached;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -56,44 +49,8 @@ pub(crate) struct GroupDetailPage {
     pub(crate) lag: ConsumerLag,
     /// Times in milliseconds, and lags.
     pub(crate) trend: Vec<(i64, i64)>,
-    pub(crate) findings: Vec<DiagnosisFinding>,
-    pub(crate) members: Option<Vec<ConsumerRow>>,
-    /// Members that did not say which queues they read.
-    pub(crate) reports_missing: bool,
-    pub(crate) model: Option<String>,
-    pub(crate) consume_type: Option<String>,
-    pub(crate) subscriptions: Vec<SubscriptionData>,
-    pub(crate) queues: Vec<QueueProgressRow>,
-    pub(crate) settings: Option<SubscriptionGroupConfig>,
     #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ConsumerRow {
-    pub(crate) client_id: String,
-    pub(crate) address: String,
-    pub(crate) language: String,
-    pub(crate) version: String,
-    /// `None` if it does not say.
-    pub(crate) queues: Option<usize>,
-}
-
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct QueueProgressRow {
-    #[serde(flatten)]
-    pub(crate) queue: MessageQueue,
-    pub(crate) consumer_offset: i64,
-    pub(crate) broker_offset: i64,
-    pub(crate) lag: i64,
-    pub(crate) lag_percent: u32,
-    pub(crate) lag_ms: Option<i64>,
-    pub(crate) last_consumed_ms: Option<i64>,
-    /// Whether the group has consumed something since the last look.
-    pub(crate) moved: Option<bool>,
-    pub(crate) member: Option<String>,
+    pub(crate) group: GroupDescription,
 }
 
 /// The queues of a group. `progress`: of each broker.
@@ -103,27 +60,9 @@ pub(crate) fn queues<'a>(
     let mut queues: Vec<QueueProgressRow> = progress
         .filter_map(|known| Some((known, known.value.as_ref()?)))
         .flat_map(|(known, now)| {
-            now.stats.offset_table.iter().map(move |(queue, offsets)| {
-                let lag = offsets.lag();
-                let before = known
-                    .before
-                    .as_ref()
-                    .and_then(|(_, old)| old.stats.offset_table.get(queue));
-                QueueProgressRow {
-                    queue: queue.clone(),
-                    consumer_offset: offsets.consumer_offset,
-                    broker_offset: offsets.broker_offset,
-                    lag,
-                    lag_percent: 0,
-                    lag_ms: if lag == 0 {
-                        Some(0)
-                    } else {
-                        now.waits.get(queue).copied()
-                    },
-                    last_consumed_ms: Some(offsets.last_timestamp).filter(|at| *at > 0),
-                    moved: before.map(|old| old.consumer_offset != offsets.consumer_offset),
-                    member: None,
-                }
+            now.rows(|queue| {
+                let (_, before) = known.before.as_ref()?;
+                Some(before.stats.offset_table.get(queue)?.consumer_offset)
             })
         })
         .collect();
@@ -184,86 +123,11 @@ pub(crate) fn lag(progress: &[&Cached<ConsumeProgress>]) -> ConsumerLag {
     }
 }
 
-/// The clients that any broker has a connection to, with their own reports.
-pub(crate) fn members(
-    connections: &[&ConsumerConnection],
-    reports: &BTreeMap<String, Option<ConsumerRunningInfo>>,
-) -> Vec<ConsumerRow> {
-    let clients = connections.iter().flat_map(|c| &c.connection_set);
-    let members: BTreeMap<&str, ConsumerRow> = clients
-        .map(|client| {
-            let report = reports.get(&client.client_id).and_then(Option::as_ref);
-            let member = ConsumerRow {
-                client_id: client.client_id.clone(),
-                address: client.client_addr.clone(),
-                language: client.language.name().to_owned(),
-                version: version_name(client.version),
-                queues: report.map(|info| info.mq_table.len()),
-            };
-            (client.client_id.as_str(), member)
-        })
-        .collect();
-    members.into_values().collect()
-}
-
-/// Writes down who reads which queue.
-pub(crate) fn assign(
-    queues: &mut [QueueProgressRow],
-    reports: &BTreeMap<String, Option<ConsumerRunningInfo>>,
-) {
-    for queue in queues {
-        queue.member = reports
-            .iter()
-            .find(|(_, info)| {
-                let info = info.as_ref();
-                info.is_some_and(|info| info.mq_table.contains_key(&queue.queue))
-            })
-            .map(|(client, _)| client.clone());
-    }
-}
-
-/// What a reset would do to one queue.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct OffsetResetRow {
-    pub(crate) broker: String,
-    pub(crate) queue_id: i32,
-    /// `None` if the group has no offset yet.
-    pub(crate) current: Option<i64>,
-    pub(crate) new: i64,
-    /// Messages that the group will not get.
-    pub(crate) skipped: i64,
-    /// Messages that the group will get a second time.
-    pub(crate) repeated: i64,
-}
-
-/// `targets`: the offset of each queue at the chosen time. `current`: the offsets of the group.
-pub(crate) fn preview(
-    targets: &BTreeMap<MessageQueue, i64>,
-    current: &BTreeMap<MessageQueue, i64>,
-) -> Vec<OffsetResetRow> {
-    targets
-        .iter()
-        .map(|(queue, new)| {
-            let current = current.get(queue).copied();
-            let change = current.map_or(0, |current| new - current);
-            OffsetResetRow {
-                broker: queue.broker_name.clone(),
-                queue_id: queue.queue_id,
-                current,
-                new: *new,
-                skipped: change.max(0),
-                repeated: (-change).max(0),
-            }
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use protocol::body::{ConsumeStats, OffsetWrapper};
+    use protocol::body::{ConsumeStats, MessageQueue, OffsetWrapper};
 
     use super::*;
 
@@ -309,17 +173,5 @@ mod tests {
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
         // One broker is silent: the sum is unknown.
         assert_eq!(lag(&[&known, &Cached::default()]), ConsumerLag::default());
-    }
-
-    #[test]
-    fn a_reset_shows_what_is_skipped_and_repeated() {
-        let queue = |id| MessageQueue::new("T", "a", id);
-        let targets = BTreeMap::from([(queue(0), 10), (queue(1), 10), (queue(2), 10)]);
-        let current = BTreeMap::from([(queue(0), 4), (queue(1), 12)]);
-        let steps: Vec<_> = preview(&targets, &current)
-            .iter()
-            .map(|step| (step.current, step.skipped, step.repeated))
-            .collect();
-        assert_eq!(steps, [(Some(4), 6, 0), (Some(12), 0, 2), (None, 0, 0)]);
     }
 }

@@ -1,17 +1,13 @@
 //! Messages: how bodies are shown, and the search in a topic.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use admin::{AdminClient, AdminError, MessageExt};
-use futures::future::join_all;
-use protocol::body::MessageQueue;
+use admin::{MAX_CONTENT, MessageExt, SearchLimits};
 use protocol::compression::DecompressError;
 use protocol::message::property;
 use serde::Serialize;
 use serde::de::IgnoredAny;
-
-use crate::cache::MissingBrokers;
 
 /// Bytes of a body that a page shows.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
@@ -20,21 +16,17 @@ pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
 const MAX_INDENTED: usize = 4;
 /// Bytes of a body in a list.
 const PREVIEW: usize = 200;
-/// Longer decompressed bodies are cut.
-pub(crate) const MAX_CONTENT: u64 = 64 * 1024 * 1024;
-/// Messages that a list shows at once.
-pub(crate) const MAX_FOUND: usize = 50;
-/// Messages that one search reads.
-pub(crate) const MAX_READ: usize = 10_000;
-/// Time that a search takes if nobody sees how far it is.
-const MAX_TIME: Duration = Duration::from_secs(5);
-/// Time that a search takes if somebody sees how far it is and can stop it.
-pub(crate) const MAX_STREAMING_TIME: Duration = Duration::from_secs(60);
-/// Time between two reports of how far a search is.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Messages of one request, and of the first requests to all queues.
-const BATCH: i64 = 32;
-const FIRST_READ: i64 = 512;
+/// The limits of a search whose progress nobody sees.
+pub(crate) const LIMITS: SearchLimits = SearchLimits {
+    found: 50,
+    read: 10_000,
+    time: Duration::from_secs(5),
+};
+/// The limits of a search that the user can watch and stop.
+pub(crate) const STREAMING_LIMITS: SearchLimits = SearchLimits {
+    time: Duration::from_secs(60),
+    ..LIMITS
+};
 
 /// A body as text.
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -215,7 +207,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// A message in a list.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageRow {
     pub(crate) topic: String,
@@ -240,7 +232,7 @@ pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
         broker: broker.to_owned(),
         queue_id: message.queue_id,
         queue_offset: message.queue_offset,
-        id: get(property::UNIQ_KEY).unwrap_or_else(|| message.msg_id.clone()),
+        id: message.unique_id().to_owned(),
         stored_ms: message.store_timestamp,
         tag: get(property::TAGS),
         keys: get(property::KEYS),
@@ -251,251 +243,7 @@ pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
     }
 }
 
-/// What a search looks for.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SearchCriteria {
-    pub(crate) tag: String,
-    /// A part of the body, or a property as `name=value`.
-    pub(crate) text: String,
-    pub(crate) from_ms: i64,
-    /// The last millisecond that counts.
-    pub(crate) to_ms: i64,
-    /// Messages of that last millisecond that an earlier part of the search has read.
-    pub(crate) skip: usize,
-}
-
-impl SearchCriteria {
-    fn matches(&self, message: &MessageExt) -> bool {
-        let get = |name: &str| message.properties.get(name).map(String::as_str);
-        if !self.tag.is_empty() && get(property::TAGS) != Some(&self.tag) {
-            return false;
-        }
-        if self.text.is_empty() {
-            return true;
-        }
-        if let Some((name, value)) = self.text.split_once('=')
-            && get(name) == Some(value)
-        {
-            return true;
-        }
-        let content = message.content(MAX_CONTENT).unwrap_or_default();
-        let text = self.text.as_bytes();
-        content.windows(text.len()).any(|part| part == text)
-    }
-}
-
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct SearchResults {
-    pub(crate) messages: Vec<MessageRow>,
-    /// Messages that were read.
-    pub(crate) read: usize,
-    /// Why the search ended: `complete`, `full` (a page is full), `limit` or `time`.
-    pub(crate) end: &'static str,
-    /// Where the search goes on: the last millisecond that counts, and messages of it to skip.
-    pub(crate) next: Option<(i64, usize)>,
-    #[serde(flatten)]
-    pub(crate) missing: MissingBrokers,
-}
-
-/// Reads one queue from its end to its beginning.
-struct ReverseQueueCursor {
-    address: String,
-    queue: MessageQueue,
-    first: i64,
-    /// The offset after the next message that is not read yet.
-    next: i64,
-    /// The oldest comes first.
-    read: Vec<MessageExt>,
-}
-
-impl ReverseQueueCursor {
-    async fn new(
-        admin: &AdminClient,
-        address: &str,
-        queue: &MessageQueue,
-        wanted: &SearchCriteria,
-        batch: i64,
-    ) -> Result<Self, AdminError> {
-        let (topic, id) = (&queue.topic, queue.queue_id);
-        let first = admin.min_offset(address, topic, id).await?;
-        let first = match wanted.from_ms {
-            0 => first,
-            from => admin
-                .search_offset(address, topic, id, from)
-                .await?
-                .max(first),
-        };
-        let next = match wanted.to_ms {
-            i64::MAX => admin.max_offset(address, topic, id).await?,
-            to => admin.search_offset(address, topic, id, to + 1).await?,
-        };
-        let mut cursor = Self {
-            address: address.to_owned(),
-            queue: queue.clone(),
-            first,
-            next,
-            read: Vec::new(),
-        };
-        cursor.fill(admin, batch).await?;
-        Ok(cursor)
-    }
-
-    /// Reads the messages before the ones that were read last.
-    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<(), AdminError> {
-        while self.read.is_empty() && self.next > self.first {
-            let begin = (self.next - batch).max(self.first);
-            let mut at = begin;
-            // A response may have fewer messages than it was asked for.
-            while at < self.next {
-                let most = i32::try_from(self.next - at).unwrap_or(i32::MAX);
-                let (found, head) = admin
-                    .pull(
-                        &self.address,
-                        &self.queue.topic,
-                        self.queue.queue_id,
-                        at,
-                        most,
-                    )
-                    .await?;
-                at = match found.last() {
-                    Some(last) => last.queue_offset + 1,
-                    None if head.next_begin_offset > at => head.next_begin_offset,
-                    None => self.next,
-                };
-                self.read.extend(found);
-            }
-            self.read.retain(|message| message.queue_offset < self.next);
-            self.next = begin;
-        }
-        Ok(())
-    }
-
-    /// The newest messages come first; of the same millisecond, always in the same order.
-    fn rank(&self) -> Option<(i64, &MessageQueue, i64)> {
-        let head = self.read.last()?;
-        Some((head.store_timestamp, &self.queue, head.queue_offset))
-    }
-}
-
-/// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
-pub(crate) struct MessageSearch {
-    wanted: SearchCriteria,
-    /// Time after which it stops.
-    most: Duration,
-    began: Instant,
-    cursors: Vec<ReverseQueueCursor>,
-    /// When the message was stored that was read last, and how many of this millisecond were read.
-    last: (i64, usize),
-    pub(crate) found: SearchResults,
-}
-
-impl MessageSearch {
-    /// Looks for the ends of the queues. `queues`: with the address of a broker.
-    pub(crate) async fn begin(
-        admin: &AdminClient,
-        queues: &[(MessageQueue, String)],
-        wanted: SearchCriteria,
-        most: Duration,
-    ) -> Self {
-        let began = Instant::now();
-        let batch = (FIRST_READ / i64::try_from(queues.len().max(1)).unwrap_or(1)).clamp(4, BATCH);
-        let opened = queues
-            .iter()
-            .map(|(queue, address)| ReverseQueueCursor::new(admin, address, queue, &wanted, batch));
-        let mut found = SearchResults::default();
-        let mut cursors = Vec::new();
-        for ((queue, _), cursor) in queues.iter().zip(join_all(opened).await) {
-            match cursor {
-                Ok(cursor) => cursors.push(cursor),
-                Err(error) => found
-                    .missing
-                    .add(&queue.broker_name, error.code().is_some()),
-            }
-        }
-        Self {
-            last: (wanted.to_ms, 0),
-            wanted,
-            most,
-            began,
-            cursors,
-            found,
-        }
-    }
-
-    /// Reads on for a moment. Returns whether the search is not at its end.
-    pub(crate) async fn advance(&mut self, admin: &AdminClient) -> bool {
-        let began = Instant::now();
-        loop {
-            if let Some(end) = self.step(admin).await {
-                let found = &mut self.found;
-                let all_answered = found.missing.silent.is_empty();
-                found.next = (end != "complete").then_some(self.last);
-                found.end = match end {
-                    "complete" if !all_answered => "silent",
-                    end => end,
-                };
-                found.missing.sort_and_dedup();
-                return false;
-            }
-            if began.elapsed() >= PROGRESS_INTERVAL {
-                return true;
-            }
-        }
-    }
-
-    /// Looks at one message. Returns why the search ends, if it does.
-    async fn step(&mut self, admin: &AdminClient) -> Option<&'static str> {
-        let newest = self
-            .cursors
-            .iter_mut()
-            .max_by(|a, b| a.rank().cmp(&b.rank()));
-        let Some(cursor) = newest.filter(|cursor| !cursor.read.is_empty()) else {
-            return Some("complete");
-        };
-        if self.found.messages.len() >= MAX_FOUND {
-            return Some("full");
-        }
-        if self.found.read >= MAX_READ {
-            return Some("limit");
-        }
-        if self.began.elapsed() >= self.most {
-            return Some("time");
-        }
-        let message = cursor.read.pop()?;
-        if cursor.read.is_empty()
-            && let Err(error) = cursor.fill(admin, BATCH).await
-        {
-            let missing = &mut self.found.missing;
-            missing.add(&cursor.queue.broker_name, error.code().is_some());
-            cursor.next = cursor.first;
-        }
-        if message.store_timestamp != self.last.0 {
-            self.last = (message.store_timestamp, 0);
-        }
-        self.last.1 += 1;
-        if self.last.0 == self.wanted.to_ms && self.last.1 <= self.wanted.skip {
-            return None;
-        }
-        self.found.read += 1;
-        if self.wanted.matches(&message) {
-            let row = row(&cursor.queue.broker_name, &message);
-            self.found.messages.push(row);
-        }
-        None
-    }
-}
-
-/// Searches to the end.
-pub(crate) async fn search(
-    admin: &AdminClient,
-    queues: &[(MessageQueue, String)],
-    wanted: SearchCriteria,
-) -> SearchResults {
-    let mut search = MessageSearch::begin(admin, queues, wanted, MAX_TIME).await;
-    while search.advance(admin).await {}
-    search.found
-}
+pub(crate) type SearchResults = admin::SearchResults<MessageRow>;
 
 /// One message, with everything that is known of it.
 #[derive(Debug, Serialize)]

@@ -3,7 +3,7 @@
 
 pub(crate) mod clients;
 pub(crate) mod cluster;
-pub(crate) mod diagnosis;
+
 pub(crate) mod groups;
 pub(crate) mod messages;
 pub(crate) mod pending;

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use admin::MissingBrokers;
 use serde::Serialize;
 
-use crate::cache::{BrokerReport, DELAY_TOPIC, HALF_TOPIC, MissingBrokers, PendingMessageStats};
+use crate::cache::{BrokerReport, DELAY_TOPIC, HALF_TOPIC, PendingMessageStats};
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

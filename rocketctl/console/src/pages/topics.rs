@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use admin::MissingBrokers;
 use protocol::body::{MessageQueue, TopicConfig, TopicStatsTable};
 use serde::Serialize;
 
 use super::{Pagination, TopicKind, rate};
-use crate::cache::{Cached, MissingBrokers};
+use crate::cache::{Cached, missing_brokers};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -159,8 +160,7 @@ pub(crate) fn sums<'a>(
     stats: &BTreeMap<String, Cached<TopicStatsTable>>,
 ) -> TopicTotals {
     let none = Cached::default();
-    let missing =
-        MissingBrokers::of(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
+    let missing = missing_brokers(asked.map(|broker| (broker, stats.get(broker).unwrap_or(&none))));
     let queues = queues(stats, &BTreeMap::new());
     let complete = missing.silent.is_empty();
     TopicTotals {

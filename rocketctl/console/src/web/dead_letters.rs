@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use admin::{MessageExt, publish_queues, send_to};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
-use protocol::message::{property, push_property};
 use serde::Serialize;
 
 use super::check_name;
@@ -16,7 +14,7 @@ use super::mutation::{MutationOutcome, MutationRequest, MutationResultsPage};
 use super::request_context::{PageError, RequestContext};
 use super::topics::{PRODUCER, encoded, route, stats};
 use crate::cache::{CacheReader, LIST_TTL};
-use crate::pages::messages::{MAX_CONTENT, SearchResults};
+use crate::pages::messages::SearchResults;
 use crate::pages::{Pagination, topics};
 
 /// Messages that are sent again at once.
@@ -40,14 +38,14 @@ struct DeadLetterGroupRow {
 }
 
 async fn sums(
-    look: &CacheReader,
+    cache: &CacheReader,
     names: &BTreeSet<String>,
     topic: String,
 ) -> Option<topics::TopicTotals> {
     names.get(&topic)?;
-    let route = look.route(&topic).await.value?;
+    let route = cache.route(&topic).await.value?;
     let route = route.as_ref().as_ref()?;
-    let stats = stats(look, route, &topic, LIST_TTL).await;
+    let stats = stats(cache, route, &topic, LIST_TTL).await;
     Some(topics::sums(
         route.queue_datas.iter().map(|data| &data.broker_name),
         &stats,
@@ -55,8 +53,8 @@ async fn sums(
 }
 
 pub(super) async fn list(visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let known = look.topics().await;
+    let cache = visit.cluster.reader();
+    let known = cache.topics().await;
     let Some(names) = known.value else {
         return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
@@ -73,8 +71,8 @@ pub(super) async fn list(visit: RequestContext) -> Response {
     let paged = visit.paginate(groups.into_iter());
     let rows = paged.names.iter().map(async |group| {
         let (dead, retries) = futures::join!(
-            sums(&look, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
-            sums(&look, &names, format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"))
+            sums(&cache, &names, format!("{DLQ_GROUP_TOPIC_PREFIX}{group}")),
+            sums(&cache, &names, format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"))
         );
         DeadLetterGroupRow {
             group: group.clone(),
@@ -102,14 +100,13 @@ pub(super) async fn detail(Path(group): Path<String>, visit: RequestContext) -> 
         _ => ("dead", DLQ_GROUP_TOPIC_PREFIX),
     };
     let topic = format!("{prefix}{group}");
-    let look = visit.cluster.reader();
-    let found = match route(&look, &topic).await {
+    let cache = visit.cluster.reader();
+    let found = match route(&cache, &topic).await {
         Ok(route) => find(&visit, &route, &topic).await,
         // Nothing has failed yet.
-        Err(_) if check_name(&group).is_ok() && look.masters().await.is_ok() => Ok(SearchResults {
-            end: "complete",
-            ..SearchResults::default()
-        }),
+        Err(_) if check_name(&group).is_ok() && cache.masters().await.is_ok() => {
+            Ok(SearchResults::default())
+        }
         Err(problem) => Err(problem),
     };
     match found {
@@ -137,7 +134,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
         return problem.show(&change.visit);
     }
     let for_all = change.get("target") == "topic";
-    let look = change.visit.cluster.reader();
+    let cache = change.visit.cluster.reader();
     // One after the other, so that they keep their order. The page has the newest first.
     let place = |text: &str| {
         let (queue, offset) = text.rsplit_once('/').unwrap_or_default();
@@ -146,7 +143,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
     chosen.sort_by_key(|text| place(text));
     let mut results = Vec::new();
     for place in chosen {
-        let sent = resend_one(&change.visit, &look, &group, place, for_all).await;
+        let sent = resend_one(&change.visit, &cache, &group, place, for_all).await;
         results.push(MutationOutcome::new(place, sent));
     }
     let back = format!("/letters/{}", encoded(&group));
@@ -161,7 +158,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
 /// `place`: topic, broker, queue and offset, separated by slashes.
 async fn resend_one(
     visit: &RequestContext,
-    look: &CacheReader,
+    cache: &CacheReader,
     group: &str,
     place: &str,
     for_all: bool,
@@ -177,74 +174,18 @@ async fn resend_one(
         queue.parse().map_err(number)?,
         offset.parse().map_err(number)?,
     );
-    let (_, message) = read(visit, look, &place)
+    let (_, message) = read(visit, cache, &place)
         .await
         .map_err(|problem| problem.to_string())?;
-    let origin = message
-        .properties
-        .get(property::RETRY_TOPIC)
-        .cloned()
-        .ok_or("The message does not say which topic it came from.")?;
-    let target = if for_all {
-        origin.clone()
-    } else {
-        format!("{RETRY_GROUP_TOPIC_PREFIX}{group}")
-    };
-    let to = route(look, &target)
+    let (queue, sent) = visit
+        .cluster
+        .admin()
+        .resend(PRODUCER, &message, (!for_all).then_some(group))
         .await
-        .map_err(|problem| problem.to_string())?;
-    let queues = publish_queues(&to, &target);
-    let turn = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
-    let (queue, address) = queues
-        .get(turn)
-        .ok_or("No master has a writable queue for the target.")?;
-    // The new message is not marked as compressed.
-    let body = message
-        .content(MAX_CONTENT)
-        .map_err(|_| "The body cannot be decompressed.")?;
-    let properties = properties(&message, (!for_all).then_some(origin.as_str()));
-    let sent = send_to(
-        visit.cluster.admin(),
-        PRODUCER,
-        queue,
-        address,
-        &properties,
-        &body,
-    )
-    .await;
-    let sent = sent.map_err(|error| error.to_string())?;
+        .map_err(|error| error.to_string())?;
+    let target = &queue.topic;
     Ok(format!(
         "{} → {target} {} {}, offset {}",
         sent.status, queue.broker_name, sent.stored.queue_id, sent.stored.queue_offset
     ))
-}
-
-/// The properties that a producer or a consumer has set. Those that the broker had added for the
-/// failed message would delay the new one or count its failures. `origin`: consumers take the topic
-/// from there if the message comes from a retry topic.
-fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
-    const RETRY_PROPERTIES: [&str; 9] = [
-        property::RETRY_TOPIC,
-        property::RECONSUME_TIME,
-        property::MAX_RECONSUME_TIMES,
-        property::DELAY,
-        property::REAL_TOPIC,
-        property::REAL_QID,
-        property::ORIGIN_MESSAGE_ID,
-        property::DLQ_ORIGIN_TOPIC,
-        property::DLQ_ORIGIN_MESSAGE_ID,
-    ];
-    let mut properties = Vec::new();
-    let kept = message
-        .properties
-        .iter()
-        .filter(|(name, _)| !RETRY_PROPERTIES.contains(&name.as_str()) && *name != property::WAIT);
-    for (name, value) in kept {
-        push_property(&mut properties, name, value.as_bytes());
-    }
-    if let Some(origin) = origin {
-        push_property(&mut properties, property::RETRY_TOPIC, origin.as_bytes());
-    }
-    push_property(&mut properties, property::WAIT, b"true");
-    properties
 }

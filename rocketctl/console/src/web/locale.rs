@@ -291,9 +291,7 @@ mod tests {
                 check(&template[begin..end]);
             }
         }
-        crate::pages::diagnosis::TEXTS
-            .iter()
-            .for_each(|text| check(text));
+        admin::DIAGNOSIS_TEXTS.iter().for_each(|text| check(text));
         assert!(
             missing.is_empty(),
             "chinese.txt lacks:\n{}",

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use admin::{MessageExt, select_broker_addr, track_type};
+use admin::{
+    MAX_CONTENT, MessageExt, MessageSearch, SearchCriteria, select_broker_addr, track_type,
+};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -12,7 +14,6 @@ use axum::response::{IntoResponse, Response};
 use futures::future::{self, join_all};
 use futures::stream::{self, StreamExt};
 use protocol::body::{ConsumeStats, ConsumerConnection, MessageQueue, TopicRouteData};
-use protocol::message::MessageId;
 use serde::Serialize;
 
 use super::mutation::MutationRequest;
@@ -20,8 +21,7 @@ use super::request_context::{PageError, RequestContext, internal_error};
 use super::topics::route;
 use crate::cache::{CacheReader, LIST_TTL, SEARCHES};
 use crate::pages::messages::{
-    self, MAX_CONTENT, MAX_DISPLAY_BYTES, MAX_FOUND, MAX_STREAMING_TIME, MessageTrack,
-    SearchCriteria, SearchResults,
+    self, LIMITS, MAX_DISPLAY_BYTES, MessageTrack, STREAMING_LIMITS, SearchResults,
 };
 
 /// Fields of the form that a kept search has. A relative time such as -1h stays relative.
@@ -46,25 +46,6 @@ struct MessageSearchPage {
     found: SearchResults,
 }
 
-/// All readable queues of a topic, with the address of a broker.
-pub(super) fn queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue, String)> {
-    route
-        .queue_datas
-        .iter()
-        .filter_map(|data| Some((data, select_broker_addr(route, &data.broker_name)?)))
-        .flat_map(|(data, address)| {
-            // Queues that producers no longer write to may still have messages.
-            let count = data.read_queue_nums.max(data.write_queue_nums);
-            (0..count).map(move |id| {
-                (
-                    MessageQueue::new(topic, &data.broker_name, id),
-                    address.clone(),
-                )
-            })
-        })
-        .collect()
-}
-
 /// Reads the newest messages as the parameters of the page say.
 pub(super) async fn find(
     visit: &RequestContext,
@@ -72,7 +53,9 @@ pub(super) async fn find(
     topic: &str,
 ) -> Result<SearchResults, PageError> {
     let wanted = search_criteria(visit)?;
-    Ok(messages::search(visit.cluster.admin(), &queues(route, topic), wanted).await)
+    let admin = visit.cluster.admin();
+    let search = MessageSearch::begin(admin, route, topic, wanted, LIMITS, messages::row).await;
+    Ok(search.finish(admin).await)
 }
 
 fn search_criteria(visit: &RequestContext) -> Result<SearchCriteria, PageError> {
@@ -123,7 +106,11 @@ pub(super) async fn search(visit: RequestContext) -> Response {
             };
         }
         "" => find(&visit, &route, &topic).await,
-        id => Ok(by_id(&visit, &route, &topic, id).await),
+        id => Ok(visit
+            .cluster
+            .admin()
+            .look_up(&route, &topic, id, LIMITS.found, messages::row)
+            .await),
     };
     match found {
         Ok(found) => visit.show(
@@ -183,7 +170,7 @@ fn stream_results(
     };
     let headers = visit.headers();
     let running = StreamingSearch {
-        queues: queues(route, &page.topic),
+        route: route.clone(),
         wanted,
         search: None,
         sent: 0,
@@ -203,9 +190,9 @@ const MORE: &str = "<!-- more -->";
 struct StreamingSearch {
     visit: RequestContext,
     page: MessageSearchPage,
-    queues: Vec<(MessageQueue, String)>,
+    route: TopicRouteData,
     wanted: SearchCriteria,
-    search: Option<messages::MessageSearch>,
+    search: Option<MessageSearch<messages::MessageRow>>,
     /// Messages that were sent.
     sent: usize,
 }
@@ -226,8 +213,14 @@ impl StreamingSearch {
             Some(search) => !search.advance(admin).await,
             None => {
                 let wanted = self.wanted.clone();
-                let begun =
-                    messages::MessageSearch::begin(admin, &self.queues, wanted, MAX_STREAMING_TIME);
+                let begun = MessageSearch::begin(
+                    admin,
+                    &self.route,
+                    &self.page.topic,
+                    wanted,
+                    STREAMING_LIMITS,
+                    messages::row,
+                );
                 self.search = Some(begun.await);
                 false
             }
@@ -263,103 +256,16 @@ impl StreamingSearch {
     }
 }
 
-/// Messages with this unique id, offset id or key.
-async fn by_id(
-    visit: &RequestContext,
-    route: &TopicRouteData,
-    topic: &str,
-    id: &str,
-) -> SearchResults {
-    let admin = visit.cluster.admin();
-    let most = i32::try_from(MAX_FOUND).unwrap_or(i32::MAX);
-    let asked = route.broker_datas.iter().map(async |broker| {
-        let name = broker.broker_name.clone();
-        let Some(address) = select_broker_addr(route, &name) else {
-            return (name, Err(false));
-        };
-        let all = (0, i64::MAX);
-        let place = MessageId::parse(id).filter(|id| {
-            broker
-                .broker_addrs
-                .values()
-                .any(|known| *known == id.host.to_string())
-        });
-        let (unique, keyed, placed) = futures::join!(
-            admin.query_message(&address, topic, id, most, all, true),
-            admin.query_message(&address, topic, id, most, all, false),
-            async {
-                match place {
-                    Some(place) => admin
-                        .view_message(&place.host.to_string(), place.offset)
-                        .await
-                        .ok()
-                        .flatten(),
-                    None => None,
-                }
-            }
-        );
-        let found = match (unique, keyed) {
-            (Ok(unique), Ok(keyed)) => Ok(unique
-                .into_iter()
-                .chain(keyed)
-                .chain(placed.filter(|m| m.topic == topic))
-                .collect::<Vec<_>>()),
-            (Err(error), _) | (_, Err(error)) => Err(error.code().is_some()),
-        };
-        (name, found)
-    });
-    let mut result = SearchResults {
-        end: "complete",
-        ..SearchResults::default()
-    };
-    for (broker, found) in join_all(asked).await {
-        match found {
-            Ok(found) => result
-                .messages
-                .extend(found.iter().map(|message| messages::row(&broker, message))),
-            Err(refused) => result.missing.add(&broker, refused),
-        }
-    }
-    result.messages.sort_by_key(|row| {
-        (
-            std::cmp::Reverse(row.stored_ms),
-            row.broker.clone(),
-            row.queue_id,
-            row.queue_offset,
-        )
-    });
-    result
-        .messages
-        .dedup_by_key(|row| (row.broker.clone(), row.queue_id, row.queue_offset));
-    if result.messages.len() >= MAX_FOUND {
-        result.end = "most";
-    }
-    result.read = result.messages.len();
-    result
-}
-
 type MessagePath = Path<(String, String, i32, i64)>;
 
 /// The message at a place in a queue.
 pub(super) async fn read(
     visit: &RequestContext,
-    look: &CacheReader,
+    cache: &CacheReader,
     (topic, broker, queue, offset): &(String, String, i32, i64),
 ) -> Result<(TopicRouteData, MessageExt), PageError> {
-    let route = route(look, topic).await?;
-    let address = select_broker_addr(&route, broker)
-        .ok_or_else(|| PageError::not_found(format!("{topic} is not on a broker {broker}.")))?;
-    let pulled = visit
-        .cluster
-        .admin()
-        .pull(&address, topic, *queue, *offset, 1)
-        .await;
-    let (found, _) =
-        pulled.map_err(|error| PageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    let message = found
-        .into_iter()
-        .find(|message| message.queue_offset == *offset);
-    let message = message.ok_or_else(|| {
+    let route = route(cache, topic).await?;
+    let message = visit.cluster.admin().message_at(&route, &MessageQueue::new(topic, broker, *queue), *offset).await.map_err(|error| PageError::new(StatusCode::BAD_GATEWAY, error.to_string()))?.ok_or_else(|| {
         PageError::not_found(
             "There is no such message. It may be deleted, as it was older than the retention time.",
         )
@@ -368,18 +274,18 @@ pub(super) async fn read(
 }
 
 pub(super) async fn detail(Path(place): MessagePath, visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let (route, message) = match read(&visit, &look, &place).await {
+    let cache = visit.cluster.reader();
+    let (route, message) = match read(&visit, &cache, &place).await {
         Ok(found) => found,
         Err(problem) => return problem.show(&visit),
     };
     let broker = &place.1;
     let address = select_broker_addr(&route, broker).unwrap_or_default();
-    let groups = look.groups_of(&message.topic).await;
+    let groups = cache.groups_of(&message.topic).await;
     let groups = groups.iter().take(MAX_GROUPS).map(async |group| {
         let (members, progress) = futures::join!(
-            look.members(&address, group, LIST_TTL),
-            look.progress(&address, group, LIST_TTL)
+            cache.members(&address, group, LIST_TTL),
+            cache.progress(&address, group, LIST_TTL)
         );
         MessageTrack {
             group: group.clone(),

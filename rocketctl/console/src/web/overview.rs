@@ -6,12 +6,12 @@ use axum::response::Response;
 use futures::future::join_all;
 
 use super::request_context::{PageError, RequestContext};
-use crate::cache::MissingBrokers;
+use crate::cache::missing_brokers;
 use crate::pages::{self, clients, pending};
 
 pub(super) async fn cluster(visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let known = look.cluster_info().await;
+    let cache = visit.cluster.reader();
+    let known = cache.cluster_info().await;
     let Some(table) = known.value else {
         return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
@@ -22,19 +22,19 @@ pub(super) async fn cluster(visit: RequestContext) -> Response {
     let brokers = addresses.len();
     let asked = addresses
         .into_iter()
-        .map(async |address| (address.clone(), look.report(address, brokers).await));
+        .map(async |address| (address.clone(), cache.report(address, brokers).await));
     let reports: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
     visit.show("cluster.html", &pages::cluster::page(&table, &reports))
 }
 
 pub(super) async fn clients(visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let masters = match look.masters().await {
+    let cache = visit.cluster.reader();
+    let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return PageError::offline(&why).show(&visit),
     };
     let asked = masters.iter().map(async |(broker, address)| {
-        let known = look.producers(address, masters.len()).await;
+        let known = cache.producers(address, masters.len()).await;
         (broker.clone(), known)
     });
     let known = join_all(asked).await;
@@ -50,23 +50,23 @@ pub(super) async fn clients(visit: RequestContext) -> Response {
     });
     let page = clients::ProducersPage {
         groups: groups.collect(),
-        missing: MissingBrokers::of(known.iter().map(|(broker, known)| (broker, known))),
+        missing: missing_brokers(known.iter().map(|(broker, known)| (broker, known))),
         paged,
     };
     visit.show("clients.html", &page)
 }
 
 pub(super) async fn waiting(visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let masters = match look.masters().await {
+    let cache = visit.cluster.reader();
+    let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return PageError::offline(&why).show(&visit),
     };
     let brokers = masters.len();
     let asked = masters.iter().map(|(_, address)| {
         futures::future::join(
-            look.report(address, brokers),
-            look.pending_messages(address, brokers),
+            cache.report(address, brokers),
+            cache.pending_messages(address, brokers),
         )
     });
     let known = join_all(asked).await;

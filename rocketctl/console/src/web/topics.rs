@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use admin::{AdminClient, publish_queues, select_broker_addr, send_to, unique_id};
+use admin::{
+    AdminClient, OrderConfUpdate, TopicChangeReport, publish_queues, route_brokers,
+    select_broker_addr, send_to, unique_id,
+};
 use axum::extract::Path;
 use axum::response::Response;
 use futures::future::join_all;
@@ -22,14 +25,14 @@ const MAX_QUEUES: i32 = 1024;
 
 /// The statistics of a topic, by broker name.
 pub(super) async fn stats(
-    look: &CacheReader,
+    cache: &CacheReader,
     route: &TopicRouteData,
     topic: &str,
     fresh: std::time::Duration,
 ) -> BTreeMap<String, Cached<TopicStatsTable>> {
     let asked = route.queue_datas.iter().map(async |data| {
         let known = match select_broker_addr(route, &data.broker_name) {
-            Some(address) => look.topic_stats(&address, topic, fresh).await,
+            Some(address) => cache.topic_stats(&address, topic, fresh).await,
             None => Cached::default(),
         };
         (data.broker_name.clone(), known)
@@ -38,8 +41,8 @@ pub(super) async fn stats(
 }
 
 pub(super) async fn list(visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let (known, table) = futures::join!(look.topics(), look.cluster_info());
+    let cache = visit.cluster.reader();
+    let (known, table) = futures::join!(cache.topics(), cache.cluster_info());
     let Some(names) = known.value else {
         return PageError::offline(&known.failure.unwrap_or_default()).show(&visit);
     };
@@ -69,9 +72,9 @@ pub(super) async fn list(visit: RequestContext) -> Response {
     let names = names.iter().filter(is_wanted).cloned();
     let paged = visit.paginate(names);
     let rows = paged.names.iter().map(async |name| {
-        let route = look.route(name).await.value;
+        let route = cache.route(name).await.value;
         let route = route.and_then(|route| (*route).clone()).unwrap_or_default();
-        let stats = stats(&look, &route, name, LIST_TTL).await;
+        let stats = stats(&cache, &route, name, LIST_TTL).await;
         topics::TopicRow {
             name: name.clone(),
             kind: TopicKind::of(name),
@@ -95,9 +98,9 @@ pub(super) async fn list(visit: RequestContext) -> Response {
 }
 
 /// The route of a topic, or the page that says why there is none.
-pub(super) async fn route(look: &CacheReader, topic: &str) -> Result<TopicRouteData, PageError> {
+pub(super) async fn route(cache: &CacheReader, topic: &str) -> Result<TopicRouteData, PageError> {
     check_name(topic)?;
-    let known = look.route(topic).await;
+    let known = cache.route(topic).await;
     match known.value.as_deref() {
         Some(Some(route)) => Ok(route.clone()),
         Some(None) => Err(PageError::not_found(format!(
@@ -109,14 +112,14 @@ pub(super) async fn route(look: &CacheReader, topic: &str) -> Result<TopicRouteD
 
 async fn page(
     visit: &RequestContext,
-    look: &CacheReader,
+    cache: &CacheReader,
     name: &str,
 ) -> Result<topics::TopicDetailPage, PageError> {
-    let route = route(look, name).await?;
+    let route = route(cache, name).await?;
     let configs = join_all(route.queue_datas.iter().map(async |data| {
         let address = select_broker_addr(&route, &data.broker_name);
         let config = match &address {
-            Some(address) => look.topic_config(address, name).await.value,
+            Some(address) => cache.topic_config(address, name).await.value,
             None => None,
         };
         topics::TopicBrokerRow {
@@ -129,9 +132,9 @@ async fn page(
         }
     }));
     let (stats, configs, groups) = futures::join!(
-        stats(look, &route, name, DETAIL_TTL),
+        stats(cache, &route, name, DETAIL_TTL),
         configs,
-        look.groups_of(name)
+        cache.groups_of(name)
     );
     let group = match visit.get("group") {
         "" => groups.first().cloned(),
@@ -140,7 +143,7 @@ async fn page(
     let mut behind = BTreeMap::new();
     if let Some(group) = &group {
         let addresses = configs.iter().filter_map(|config| config.address.as_ref());
-        let asked = addresses.map(|address| look.progress(address, group, DETAIL_TTL));
+        let asked = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
         for progress in join_all(asked)
             .await
             .iter()
@@ -186,8 +189,8 @@ struct DeleteTopicPreview {
 }
 
 pub(super) async fn preview_delete(Path(name): Path<String>, visit: RequestContext) -> Response {
-    let look = visit.cluster.reader();
-    let topic = match page(&visit, &look, &name).await {
+    let cache = visit.cluster.reader();
+    let topic = match page(&visit, &cache, &name).await {
         Ok(topic) => topic,
         Err(problem) => return problem.show(&visit),
     };
@@ -197,7 +200,7 @@ pub(super) async fn preview_delete(Path(name): Path<String>, visit: RequestConte
             .iter()
             .filter_map(|broker| broker.address.as_ref());
         let known =
-            join_all(addresses.map(|address| look.progress(address, group, DETAIL_TTL))).await;
+            join_all(addresses.map(|address| cache.progress(address, group, DETAIL_TTL))).await;
         let behind = known.iter().map(|known| {
             let offsets = known.value.as_ref()?.stats.offset_table.iter();
             let of_topic = offsets.filter(|(queue, _)| queue.topic == name);
@@ -214,24 +217,13 @@ pub(super) async fn delete(Path(name): Path<String>, change: MutationRequest) ->
         return PageError::bad_request("Type the name of the topic to delete it.")
             .show(&change.visit);
     }
-    let (look, admin) = (change.visit.cluster.reader(), change.visit.cluster.admin());
-    let masters = match look.masters().await {
+    let (cache, admin) = (change.visit.cluster.reader(), change.visit.cluster.admin());
+    let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return PageError::offline(&why).show(&change.visit),
     };
-    // The brokers come first, because a broker that still has the topic would register it again.
-    let deleted = masters.iter().map(async |(broker, address)| {
-        let result = admin.delete_topic_in_broker(address, &name).await;
-        MutationOutcome::new(broker, result.map(|()| String::new()))
-    });
-    let mut results = join_all(deleted).await;
-    if results.iter().all(|result| result.done) {
-        let result = admin.delete_topic_in_name_servers(&name, None).await;
-        results.push(MutationOutcome::new(
-            "name servers",
-            result.map(|()| String::new()),
-        ));
-    }
+    let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
+    let results = outcomes(brokers, admin.delete_topic(&addresses, &name, None).await);
     change.visit.cluster.invalidate(&name);
     change.results(&MutationResultsPage::new(
         "Delete topic",
@@ -265,8 +257,8 @@ pub(super) async fn create(change: MutationRequest) -> Response {
         Ok(config) => config,
         Err(problem) => return problem.show(&change.visit),
     };
-    let look = change.visit.cluster.reader();
-    let masters = match look.masters().await {
+    let cache = change.visit.cluster.reader();
+    let masters = match cache.masters().await {
         Ok(masters) => masters,
         Err(why) => return PageError::offline(&why).show(&change.visit),
     };
@@ -283,17 +275,18 @@ pub(super) async fn create(change: MutationRequest) -> Response {
         )
         .show(&change.visit);
     }
-    let mut config = config;
-    if let kind @ ("FIFO" | "DELAY" | "TRANSACTION") = change.get("type") {
-        let attributes = &mut config.attributes;
-        attributes.insert("message.type".to_owned(), kind.to_owned());
-    }
+    let kind = change.get("type");
+    let attributes =
+        matches!(kind, "FIFO" | "DELAY" | "TRANSACTION").then(|| format!("+message.type={kind}"));
+    let (brokers, addresses): (Vec<_>, Vec<_>) = masters.into_iter().unzip();
     let admin = change.visit.cluster.admin();
-    let created = masters.iter().map(async |(broker, address)| {
-        let result = admin.create_topic(address, &config).await;
-        MutationOutcome::new(broker, result.map(|()| String::new()))
-    });
-    let results = join_all(created).await;
+    let report = admin.apply_topic(
+        &addresses,
+        &config,
+        attributes.as_deref(),
+        OrderConfUpdate::Replace,
+    );
+    let results = outcomes(brokers, report.await);
     change.visit.cluster.invalidate(&name);
     change.results(&MutationResultsPage::new(
         "Create topic",
@@ -308,17 +301,18 @@ pub(super) async fn change(Path(name): Path<String>, change: MutationRequest) ->
         Ok(config) => config,
         Err(problem) => return problem.show(&change.visit),
     };
-    let look = change.visit.cluster.reader();
-    let route = match route(&look, &name).await {
+    let cache = change.visit.cluster.reader();
+    let route = match route(&cache, &name).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&change.visit),
     };
     let admin = change.visit.cluster.admin();
-    let changed = route.queue_datas.iter().map(async |data| {
-        let result = change_on(admin, &route, &data.broker_name, &wanted).await;
-        MutationOutcome::new(&data.broker_name, result.map(|()| String::new()))
-    });
-    let results = join_all(changed).await;
+    // One after the other, because each change of an ordered topic rewrites its `orderConf`.
+    let mut results = Vec::new();
+    for (broker, address) in route_brokers(&route) {
+        let result = change_on(admin, address, &wanted).await;
+        results.push(MutationOutcome::new(broker, result));
+    }
     change.visit.cluster.invalidate(&name);
     change.results(&MutationResultsPage::new(
         "Change topic",
@@ -331,13 +325,12 @@ pub(super) async fn change(Path(name): Path<String>, change: MutationRequest) ->
 /// Keeps what the form does not show, such as the order and the attributes.
 async fn change_on(
     admin: &AdminClient,
-    route: &TopicRouteData,
-    broker: &str,
+    address: String,
     wanted: &TopicConfig,
-) -> Result<(), String> {
-    let address = select_broker_addr(route, broker).ok_or("The broker has no address.")?;
-    let now = admin.topic_config(&address, &wanted.topic_name).await;
-    let now = now
+) -> Result<String, String> {
+    let now = admin
+        .topic_config(&address, &wanted.topic_name)
+        .await
         .map_err(|error| error.to_string())?
         .ok_or("The broker does not have the topic.")?;
     let config = TopicConfig {
@@ -348,14 +341,16 @@ async fn change_on(
         ..now
     };
     admin
-        .change_topic(&address, &config, None)
+        .apply_topic(&[address], &config, None, OrderConfUpdate::Merge)
         .await
+        .into_result()
+        .map(Option::unwrap_or_default)
         .map_err(|error| error.to_string())
 }
 
 pub(super) async fn send(Path(name): Path<String>, change: MutationRequest) -> Response {
-    let look = change.visit.cluster.reader();
-    let route = match route(&look, &name).await {
+    let cache = change.visit.cluster.reader();
+    let route = match route(&cache, &name).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&change.visit),
     };
@@ -417,4 +412,16 @@ pub(super) fn encoded(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes())
         .collect::<String>()
         .replace('+', "%20")
+}
+
+fn outcomes<T>(brokers: Vec<String>, report: TopicChangeReport<T>) -> Vec<MutationOutcome> {
+    let name_servers = report
+        .name_servers
+        .map(|result| ("name servers".to_owned(), result.map(drop)));
+    brokers
+        .into_iter()
+        .zip(report.brokers)
+        .chain(name_servers)
+        .map(|(server, result)| MutationOutcome::new(server, result.map(|()| String::new())))
+        .collect()
 }

@@ -6,7 +6,7 @@ use protocol::body::{ConsumerRunningInfo, MessageModel, MessageQueue, Subscripti
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-use super::groups::QueueProgressRow;
+use crate::progress::QueueProgressRow;
 
 /// A consumer that has done nothing for this time although it could is reported (upstream:
 /// `ConsumerRunningInfo.analyzeProcessQueue`).
@@ -14,9 +14,10 @@ const IDLE_MS: i64 = 60_000;
 /// Names that a finding lists.
 const MAX_NAMED: usize = 6;
 
+/// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum FindingSeverity {
+pub enum FindingSeverity {
     /// Messages are not consumed because of this.
     Problem,
     /// This can be intended.
@@ -26,16 +27,28 @@ pub(crate) enum FindingSeverity {
 /// One reason. `{}` in `text` stands for the next of `values`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct DiagnosisFinding {
-    pub(crate) reason: &'static str,
-    pub(crate) level: FindingSeverity,
-    pub(crate) text: &'static str,
-    pub(crate) values: Vec<String>,
+pub struct DiagnosisFinding {
+    /// A stable name for scripts, such as `noMember`.
+    pub reason: &'static str,
+    /// How much it matters.
+    pub level: FindingSeverity,
+    /// The English sentence, which is also the key of its translations.
+    pub text: &'static str,
+    /// What the sentence names.
+    pub values: Vec<String>,
 }
 
-/// All sentences, for the test of translations.
-#[cfg(test)]
-pub(crate) const TEXTS: &[&str] = &[
+impl std::fmt::Display for DiagnosisFinding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut values = self.values.iter().map(String::as_str);
+        self.text
+            .split("{}")
+            .try_for_each(|part| write!(f, "{part}{}", values.next().unwrap_or_default()))
+    }
+}
+
+/// All sentences, for translations.
+pub const DIAGNOSIS_TEXTS: &[&str] = &[
     SILENT, OFFLINE, DISABLED, DIFFERENT, UNREAD, IDLE, UNLOCKED, FAILING, FAILED, BLOCKED, PAUSED,
     FILTERED, RETRYING,
 ];
@@ -412,7 +425,7 @@ mod tests {
         };
         let found = findings(&evidence);
         assert_eq!((found.len(), found[0].reason), (1, "brokerSilent"));
-        assert_eq!(found[0].values, ["broker-1"]);
+        assert_eq!(found[0].to_string(), SILENT.replace("{}", "broker-1"));
     }
 
     #[test]

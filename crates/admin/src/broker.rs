@@ -1,0 +1,200 @@
+//! The configuration, state and maintenance of one broker.
+
+use std::collections::BTreeMap;
+
+use protocol::body::*;
+use protocol::header::*;
+use protocol::{RemotingCommand, request_code};
+
+use crate::client::{AdminClient, header, parse_properties, properties_text, request};
+use crate::error::Result;
+use crate::runtime_info::BrokerRuntimeInfo;
+
+/// The configuration that a broker or name server reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReportedConfig {
+    /// Values by key.
+    pub values: BTreeMap<String, String>,
+    /// Hash of the file with which the broker started. Only our brokers report it.
+    pub config_hash: Option<String>,
+    /// The DataVersion of the configuration, as JSON text.
+    pub version: String,
+    /// A remark that comes with a success, such as "changed in memory only".
+    pub remark: Option<String>,
+}
+
+impl AdminClient {
+    /// The state and the statistics of a broker.
+    pub async fn broker_runtime_info(&self, broker: &str) -> Result<BrokerRuntimeInfo> {
+        let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
+        Ok(self.json::<KVTable>(broker, request).await?.table.into())
+    }
+
+    /// The messages that wait for their delivery time, by topic. Brokers without timers refuse
+    /// this.
+    pub async fn timer_metrics(&self, broker: &str) -> Result<BTreeMap<String, TimerMetric>> {
+        let request = RemotingCommand::request(request_code::GET_TIMER_METRICS);
+        Ok(self
+            .json::<TimerMetrics>(broker, request)
+            .await?
+            .timing_count)
+    }
+
+    /// The current configuration of a broker.
+    pub async fn broker_config(&self, broker: &str) -> Result<ReportedConfig> {
+        let response = self
+            .call(
+                broker,
+                RemotingCommand::request(request_code::GET_BROKER_CONFIG),
+            )
+            .await?;
+        let header: GetBrokerConfigResponseHeader = header(broker, &response)?;
+        Ok(ReportedConfig {
+            values: parse_properties(broker, &response)?,
+            config_hash: header.config_hash,
+            version: header.version,
+            remark: response.remark,
+        })
+    }
+
+    /// Changes keys in the running broker. Returns the remark of the response, which says whether
+    /// the change survives a restart.
+    pub async fn update_broker_config(
+        &self,
+        broker: &str,
+        changes: &BTreeMap<String, String>,
+    ) -> Result<Option<String>> {
+        let request = RemotingCommand::request(request_code::UPDATE_BROKER_CONFIG)
+            .with_body(properties_text(changes));
+        Ok(self.call(broker, request).await?.remark)
+    }
+
+    /// The state of master-slave replication.
+    pub async fn ha_status(&self, broker: &str) -> Result<HARuntimeInfo> {
+        self.json(
+            broker,
+            RemotingCommand::request(request_code::GET_BROKER_HA_STATUS),
+        )
+        .await
+    }
+
+    /// The state of a dledger group, as one of its members reports it.
+    pub async fn dledger_status(&self, broker: &str) -> Result<DLedgerStatus> {
+        self.json(
+            broker,
+            RemotingCommand::request(request_code::DLEDGER_STATUS),
+        )
+        .await
+    }
+
+    /// Asks the leader to transfer its leadership to a member, or to the follower with the most
+    /// complete log. Returns when the transfer has begun. The leader refuses if the member is too
+    /// far behind. Other members answer `SERVICE_NOT_AVAILABLE` (14) and name the leader.
+    pub async fn dledger_transfer_leadership(
+        &self,
+        leader: &str,
+        target: Option<&str>,
+    ) -> Result<()> {
+        let header = DLedgerTransferLeadershipRequestHeader {
+            target_id: target.map(str::to_owned),
+        };
+        self.call_unit(
+            leader,
+            request(request_code::DLEDGER_TRANSFER_LEADERSHIP, &header),
+        )
+        .await
+    }
+
+    /// Asks the leader to add a member as a learner. The learner becomes a voter when it has caught
+    /// up. Returns when the change is proposed. Only one change is possible at a time, so after an
+    /// error the caller may try again. It also succeeds if the member is already in the group.
+    pub async fn dledger_add_member(&self, leader: &str, id: &str, address: &str) -> Result<()> {
+        let header = DLedgerAddMemberRequestHeader {
+            id: id.to_owned(),
+            address: address.to_owned(),
+        };
+        self.call_unit(leader, request(request_code::DLEDGER_ADD_MEMBER, &header))
+            .await
+    }
+
+    /// Asks the leader to remove a member other than itself. It also succeeds if the member is not
+    /// in the group.
+    pub async fn dledger_remove_member(&self, leader: &str, id: &str) -> Result<()> {
+        let header = DLedgerRemoveMemberRequestHeader { id: id.to_owned() };
+        self.call_unit(
+            leader,
+            request(request_code::DLEDGER_REMOVE_MEMBER, &header),
+        )
+        .await
+    }
+
+    /// One counter, such as `TOPIC_PUT_NUMS` of a topic, by minute, hour and day.
+    pub async fn broker_stats(
+        &self,
+        broker: &str,
+        name: &str,
+        key: &str,
+    ) -> Result<BrokerStatsData> {
+        let header = ViewBrokerStatsDataRequestHeader {
+            stats_name: name.to_owned(),
+            stats_key: key.to_owned(),
+        };
+        self.json(
+            broker,
+            request(request_code::VIEW_BROKER_STATS_DATA, &header),
+        )
+        .await
+    }
+
+    /// The offsets of all groups of a broker.
+    pub async fn broker_consume_stats(
+        &self,
+        broker: &str,
+        only_ordered: bool,
+    ) -> Result<ConsumeStatsList> {
+        let header = GetConsumeStatsInBrokerHeader {
+            is_order: only_ordered,
+        };
+        self.json(
+            broker,
+            request(request_code::GET_BROKER_CONSUME_STATS, &header),
+        )
+        .await
+    }
+
+    /// All producers that are connected to a broker.
+    pub async fn producers(&self, broker: &str) -> Result<ProducerTableInfo> {
+        self.json(
+            broker,
+            RemotingCommand::request(request_code::GET_ALL_PRODUCER_INFO),
+        )
+        .await
+    }
+
+    /// Deletes ConsumeQueues whose messages have all expired.
+    pub async fn clean_expired_consume_queue(&self, broker: &str) -> Result<()> {
+        self.call_unit(
+            broker,
+            RemotingCommand::request(request_code::CLEAN_EXPIRED_CONSUMEQUEUE),
+        )
+        .await
+    }
+
+    /// Deletes the ConsumeQueues of topics that no longer exist.
+    pub async fn clean_unused_topic(&self, broker: &str) -> Result<()> {
+        self.call_unit(
+            broker,
+            RemotingCommand::request(request_code::CLEAN_UNUSED_TOPIC),
+        )
+        .await
+    }
+
+    /// Deletes expired CommitLog files now.
+    pub async fn delete_expired_commit_log(&self, broker: &str) -> Result<()> {
+        self.call_unit(
+            broker,
+            RemotingCommand::request(request_code::DELETE_EXPIRED_COMMITLOG),
+        )
+        .await
+    }
+}

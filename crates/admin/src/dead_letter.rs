@@ -1,0 +1,77 @@
+//! Resends messages that a group has failed to consume.
+
+use protocol::body::*;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::message::{property, push_property};
+
+use crate::client::AdminClient;
+use crate::error::{AdminError, Result};
+use crate::message::{MAX_CONTENT, MessageExt};
+use crate::produce::{SendResult, publish_queues, send_to};
+
+impl AdminClient {
+    /// Sends a copy of a dead letter or a retry as `producer`: to the retry topic of `only_group`,
+    /// or without one to its original topic, where all groups get it. The dead letter stays.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::NotResendable`] if the message has no original topic or a damaged body;
+    /// [`AdminError::TopicNotFound`] or [`AdminError::NoWritableQueue`] for the target.
+    pub async fn resend(
+        &self,
+        producer: &str,
+        message: &MessageExt,
+        only_group: Option<&str>,
+    ) -> Result<(MessageQueue, SendResult)> {
+        let origin = message
+            .properties
+            .get(property::RETRY_TOPIC)
+            .ok_or(AdminError::NotResendable("it names no original topic"))?;
+        let target = match only_group {
+            Some(group) => format!("{RETRY_GROUP_TOPIC_PREFIX}{group}"),
+            None => origin.clone(),
+        };
+        let queues = publish_queues(&self.require_route(&target).await?, &target);
+        let turn = usize::try_from(message.queue_offset).unwrap_or(0) % queues.len().max(1);
+        let (queue, address) = queues
+            .get(turn)
+            .ok_or(AdminError::NoWritableQueue(target))?;
+        // The new message is not marked as compressed.
+        let body = message
+            .content(MAX_CONTENT)
+            .map_err(|_| AdminError::NotResendable("its body cannot be decompressed"))?;
+        let properties = properties(message, only_group.and(Some(origin)));
+        let sent = send_to(self, producer, queue, address, &properties, &body).await?;
+        Ok((queue.clone(), sent))
+    }
+}
+
+/// The properties that a producer or a consumer has set. Those that the broker had added for the
+/// failed message would delay the new one or count its failures. `origin`: consumers take the topic
+/// from there if the message comes from a retry topic.
+fn properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
+    const RETRY_PROPERTIES: [&str; 9] = [
+        property::RETRY_TOPIC,
+        property::RECONSUME_TIME,
+        property::MAX_RECONSUME_TIMES,
+        property::DELAY,
+        property::REAL_TOPIC,
+        property::REAL_QID,
+        property::ORIGIN_MESSAGE_ID,
+        property::DLQ_ORIGIN_TOPIC,
+        property::DLQ_ORIGIN_MESSAGE_ID,
+    ];
+    let mut properties = Vec::new();
+    let kept = message
+        .properties
+        .iter()
+        .filter(|(name, _)| !RETRY_PROPERTIES.contains(&name.as_str()) && *name != property::WAIT);
+    for (name, value) in kept {
+        push_property(&mut properties, name, value.as_bytes());
+    }
+    if let Some(origin) = origin {
+        push_property(&mut properties, property::RETRY_TOPIC, origin.as_bytes());
+    }
+    push_property(&mut properties, property::WAIT, b"true");
+    properties
+}

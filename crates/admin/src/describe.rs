@@ -1,0 +1,248 @@
+//! The description of a consumer group: its members, its queues and the diagnosis.
+
+use std::collections::BTreeMap;
+
+use futures::future::{join, join_all, join3};
+use protocol::body::*;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::message::property;
+use protocol::version_name;
+use serde::Serialize;
+
+use crate::client::AdminClient;
+use crate::diagnosis::{DiagnosisFinding, DiagnosisInput, findings};
+use crate::error::{MissingBrokers, Result};
+use crate::message::MessageExt;
+use crate::produce::now_ms;
+use crate::progress::QueueProgressRow;
+
+/// Members that are asked about themselves.
+const MAX_QUERIED_CONSUMERS: usize = 32;
+
+/// Topics whose newest messages are compared with what the group wants.
+const MAX_COMPARED: usize = 4;
+
+/// Messages of a queue whose tags are compared.
+const SAMPLED_MESSAGES: i32 = 32;
+
+/// What the masters report about a group. Maps are by broker name.
+#[derive(Debug, Default)]
+pub struct GroupSnapshot {
+    /// The addresses of all masters.
+    pub masters: BTreeMap<String, String>,
+    /// The progress in all queues.
+    pub queues: Vec<QueueProgressRow>,
+    /// The group's settings, where it exists.
+    pub configs: BTreeMap<String, SubscriptionGroupConfig>,
+    /// The members on each broker that has responded.
+    pub connections: BTreeMap<String, Option<ConsumerConnection>>,
+    /// Brokers that have not reported the progress.
+    pub missing: MissingBrokers,
+}
+
+/// A consumer group as the console and the command line show it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupDescription {
+    /// Why the group does not consume, or not everything.
+    pub findings: Vec<DiagnosisFinding>,
+    /// `None` if no broker has responded.
+    pub members: Option<Vec<ConsumerRow>>,
+    /// Some members do not report which queues they read.
+    pub reports_missing: bool,
+    /// Some members report failures. Only a second sample shows whether these block a queue.
+    #[serde(skip)]
+    pub has_failures: bool,
+    /// `CLUSTERING` or `BROADCASTING`.
+    pub model: Option<String>,
+    /// Whether the members push, pull or pop.
+    pub consume_type: Option<String>,
+    /// One for each topic.
+    pub subscriptions: Vec<SubscriptionData>,
+    /// The progress in all queues.
+    pub queues: Vec<QueueProgressRow>,
+    /// The settings on the first broker.
+    pub settings: Option<SubscriptionGroupConfig>,
+    /// Brokers whose queues are missing.
+    #[serde(flatten)]
+    pub missing: MissingBrokers,
+}
+
+/// A connected consumer.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConsumerRow {
+    /// The id that the client has chosen.
+    pub client_id: String,
+    /// The address from which it is connected.
+    pub address: String,
+    /// The language of its client library.
+    pub language: String,
+    /// The version of its client library.
+    pub version: String,
+    /// `None` if it does not say.
+    pub queues: Option<usize>,
+}
+
+impl GroupSnapshot {
+    /// Completes the snapshot and diagnoses the group; `None` if no broker has it. Both functions
+    /// get the address of a broker, and the first one a client id. They may use a cache.
+    pub async fn describe<R, T>(
+        mut self,
+        running_info: impl Fn(String, String) -> R,
+        newest_tags: impl Fn(String, MessageQueue) -> T,
+    ) -> Option<GroupDescription>
+    where
+        R: Future<Output = Option<ConsumerRunningInfo>>,
+        T: Future<Output = Option<Vec<String>>>,
+    {
+        if self.configs.is_empty() && self.queues.is_empty() && self.missing.silent.is_empty() {
+            return None;
+        }
+        self.queues.sort_by(|a, b| a.queue.cmp(&b.queue));
+        let (mut clients, mut subscriptions) = (BTreeMap::new(), BTreeMap::new());
+        for (broker, address) in &self.masters {
+            if let Some(Some(connection)) = self.connections.get(broker) {
+                subscriptions.extend(connection.subscription_table.clone());
+                for client in &connection.connection_set {
+                    clients
+                        .entry(&client.client_id)
+                        .or_insert((address, client));
+                }
+            }
+        }
+        let subscriptions: Vec<_> = subscriptions.into_values().collect();
+        let reports = join_all(
+            clients
+                .values()
+                .take(MAX_QUERIED_CONSUMERS)
+                .map(|&(address, client)| running_info(address.clone(), client.client_id.clone())),
+        );
+        let (topics, tags): (Vec<_>, Vec<_>) = subscriptions
+            .iter()
+            .filter_map(|subscription| self.queue_to_sample(subscription))
+            .take(MAX_COMPARED)
+            .map(|(address, queue)| (queue.topic.clone(), newest_tags(address, queue)))
+            .unzip();
+        let (mut reports, tags) = join(reports, join_all(tags)).await;
+        reports.resize(clients.len(), None);
+        let members = clients
+            .values()
+            .zip(&reports)
+            .map(|((_, client), report)| ConsumerRow {
+                client_id: client.client_id.clone(),
+                address: client.client_addr.clone(),
+                language: client.language.name().to_owned(),
+                version: version_name(client.version),
+                queues: report.as_ref().map(|info| info.mq_table.len()),
+            })
+            .collect();
+        let reports: BTreeMap<_, _> = clients.into_keys().cloned().zip(reports).collect();
+        for row in &mut self.queues {
+            row.member = reports.iter().find_map(|(client, report)| {
+                let reads = report.as_ref()?.mq_table.contains_key(&row.queue);
+                reads.then(|| client.clone())
+            });
+        }
+        let settings = self.configs.values().next().cloned();
+        self.configs.retain(|_, config| !config.consume_enable);
+        let first = self.connections.values().flatten().next();
+        let responded = !self.connections.is_empty();
+        let tags = tags.into_iter().map(Option::unwrap_or_default);
+        Some(GroupDescription {
+            findings: findings(&DiagnosisInput {
+                now_ms: now_ms(),
+                model: first.map(|connection| connection.message_model),
+                members: responded.then_some(&reports),
+                disabled: &Vec::from_iter(self.configs.into_keys()),
+                silent: &self.missing.unreachable(),
+                queues: &self.queues,
+                subscriptions: &subscriptions,
+                newest_tags: &topics.into_iter().zip(tags).collect(),
+            }),
+            members: responded.then_some(members),
+            reports_missing: reports.values().any(Option::is_none),
+            has_failures: reports
+                .values()
+                .flatten()
+                .flat_map(|info| info.status_table.values())
+                .any(|status| status.consume_failed_tps > 0.0),
+            model: first.map(|connection| connection.message_model.to_string()),
+            consume_type: first.map(|connection| connection.consume_type.to_string()),
+            subscriptions,
+            queues: self.queues,
+            settings,
+            missing: self.missing,
+        })
+    }
+
+    /// The longest queue of a subscription that filters by tag, with its broker's address.
+    fn queue_to_sample(&self, wanted: &SubscriptionData) -> Option<(String, MessageQueue)> {
+        if wanted.tags_set.is_empty() || wanted.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+            return None;
+        }
+        let row = self
+            .queues
+            .iter()
+            .filter(|row| row.queue.topic == wanted.topic)
+            .max_by_key(|row| row.broker_offset)?;
+        let address = self.masters.get(&row.queue.broker_name)?;
+        Some((address.clone(), row.queue.clone()))
+    }
+}
+
+impl AdminClient {
+    /// Describes a group; `None` if no broker has it. `before` has the queues of a previous
+    /// description, if there is one. A broker that fails is reported in the result.
+    pub async fn describe_group(
+        &self,
+        group: &str,
+        before: &[QueueProgressRow],
+    ) -> Result<Option<GroupDescription>> {
+        let mut snapshot = GroupSnapshot {
+            masters: self.masters(None).await?,
+            ..GroupSnapshot::default()
+        };
+        let requests = snapshot.masters.values().map(|address| {
+            join3(
+                self.consume_progress(address, group),
+                self.consumer_connection(address, group),
+                self.subscription_group(address, group),
+            )
+        });
+        let responses = join_all(requests).await;
+        for (broker, (progress, members, config)) in snapshot.masters.keys().zip(responses) {
+            match progress {
+                Ok(progress) => snapshot.queues.extend(progress.rows(|queue| {
+                    let row = before.iter().find(|row| row.queue == *queue)?;
+                    Some(row.consumer_offset)
+                })),
+                Err(error) => snapshot.missing.add(broker, error.code().is_some()),
+            }
+            if let Ok(members) = members {
+                snapshot.connections.insert(broker.clone(), members);
+            }
+            if let Ok(Some(config)) = config {
+                snapshot.configs.insert(broker.clone(), config);
+            }
+        }
+        let description = snapshot.describe(
+            |broker, client| async move {
+                self.consumer_running_info(&broker, group, &client, false)
+                    .await
+                    .ok()
+            },
+            |broker, queue| async move { self.newest_tags(&broker, &queue).await.ok() },
+        );
+        Ok(description.await)
+    }
+
+    /// The tags of the newest messages of a queue; empty for a message without one.
+    pub async fn newest_tags(&self, broker: &str, queue: &MessageQueue) -> Result<Vec<String>> {
+        let (topic, id) = (&queue.topic, queue.queue_id);
+        let from = (self.max_offset(broker, topic, id).await? - i64::from(SAMPLED_MESSAGES)).max(0);
+        let (found, _) = self.pull(broker, topic, id, from, SAMPLED_MESSAGES).await?;
+        let tag = |mut m: MessageExt| m.properties.remove(property::TAGS).unwrap_or_default();
+        Ok(found.into_iter().map(tag).collect())
+    }
+}

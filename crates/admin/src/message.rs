@@ -1,0 +1,308 @@
+//! Stored messages on one broker.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use protocol::body::*;
+use protocol::compression::{DecompressError, decompress};
+use protocol::header::*;
+use protocol::message::{RecordView, property, records, sys_flag};
+use protocol::{RemotingCommand, request_code, response_code};
+
+use crate::client::{AdminClient, header, request};
+use crate::error::{AdminError, Result};
+use crate::names::TOOLS_GROUP;
+
+/// Longer decompressed bodies are cut.
+pub const MAX_CONTENT: u64 = 64 * 1024 * 1024;
+
+/// A message in owned form, for tools.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MessageExt {
+    /// The topic in which the message is stored.
+    pub topic: String,
+    /// The number of the queue on its broker.
+    pub queue_id: i32,
+    /// The position in the queue.
+    pub queue_offset: i64,
+    /// The position in the CommitLog.
+    pub physical_offset: i64,
+    /// The offset id: `store_host` and `physical_offset`.
+    pub msg_id: String,
+    /// A number of the application.
+    pub flag: i32,
+    /// Bits of [`sys_flag`].
+    pub sys_flag: i32,
+    /// When it was sent, in milliseconds.
+    pub born_timestamp: i64,
+    /// The producer's address.
+    pub born_host: SocketAddr,
+    /// When it was stored, in milliseconds.
+    pub store_timestamp: i64,
+    /// The broker's address.
+    pub store_host: SocketAddr,
+    /// How often its consumption has failed.
+    pub reconsume_times: i32,
+    /// The checksum of the body.
+    pub body_crc: i32,
+    /// The length of the whole record.
+    pub size: usize,
+    /// The body as it is stored; see [`MessageExt::content`].
+    pub body: Vec<u8>,
+    /// System and user properties.
+    pub properties: BTreeMap<String, String>,
+}
+
+impl MessageExt {
+    /// The id that the producer gave the message, or else its offset id.
+    pub fn unique_id(&self) -> &str {
+        self.properties
+            .get(property::UNIQ_KEY)
+            .unwrap_or(&self.msg_id)
+    }
+
+    /// The body, decompressed if necessary, and at most this many bytes of it.
+    ///
+    /// # Errors
+    ///
+    /// If the body is damaged or its compression is unknown.
+    pub fn content(&self, most: u64) -> std::result::Result<Cow<'_, [u8]>, DecompressError> {
+        if self.sys_flag & sys_flag::COMPRESSED == 0 {
+            let most = usize::try_from(most).unwrap_or(usize::MAX);
+            return Ok(Cow::Borrowed(&self.body[..self.body.len().min(most)]));
+        }
+        decompress(self.sys_flag, &self.body, most).map(Cow::Owned)
+    }
+}
+
+impl From<&RecordView<'_>> for MessageExt {
+    fn from(record: &RecordView<'_>) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Self {
+            topic: text(record.topic),
+            queue_id: record.queue_id,
+            queue_offset: record.queue_offset,
+            physical_offset: record.physical_offset,
+            msg_id: record.message_id().to_string(),
+            flag: record.flag,
+            sys_flag: record.sys_flag,
+            born_timestamp: record.born_timestamp,
+            born_host: record.born_host,
+            store_timestamp: record.store_timestamp,
+            store_host: record.store_host,
+            reconsume_times: record.reconsume_times,
+            body_crc: record.body_crc,
+            size: record.size,
+            body: record.body.to_vec(),
+            properties: protocol::message::properties(record.properties)
+                .map(|(name, value)| (text(name), text(value)))
+                .collect(),
+        }
+    }
+}
+
+fn messages(address: &str, response: &RemotingCommand) -> Result<Vec<MessageExt>> {
+    records(&response.body)
+        .map(|record| {
+            record
+                .map(|record| MessageExt::from(&record))
+                .map_err(|source| AdminError::Record {
+                    address: address.to_owned(),
+                    source,
+                })
+        })
+        .collect()
+}
+
+/// Whether a group has consumed a message (upstream: `DefaultMQAdminExtImpl.messageTrackDetail`).
+/// `brokers`: the broker that has stored the message, with its group. `members` and `stats`: what
+/// brokers know of the group.
+pub fn track_type(
+    message: &MessageExt,
+    brokers: &[&str],
+    members: &ConsumerConnection,
+    stats: &ConsumeStats,
+) -> &'static str {
+    if members.consume_type == ConsumeType::ConsumeActively {
+        return "PULL";
+    }
+    if stats.offset_table.is_empty() {
+        return "CONSUME_BROADCASTING";
+    }
+    let consumed = stats.offset_table.iter().any(|(queue, offsets)| {
+        queue.topic == message.topic
+            && queue.queue_id == message.queue_id
+            && brokers.contains(&queue.broker_name.as_str())
+            && offsets.consumer_offset > message.queue_offset
+    });
+    if !consumed {
+        return "NOT_CONSUME_YET";
+    }
+    let tag = message
+        .properties
+        .get("TAGS")
+        .map_or("null", String::as_str);
+    let wanted = members
+        .subscription_table
+        .get(&message.topic)
+        .is_none_or(|wanted| {
+            let tags = &wanted.tags_set;
+            tags.is_empty() || tags.contains("*") || tags.contains(tag)
+        });
+    if wanted {
+        "CONSUMED"
+    } else {
+        "CONSUMED_BUT_FILTERED"
+    }
+}
+
+impl AdminClient {
+    /// Sends a stored message to a member of a group, which consumes it at once.
+    pub async fn consume_directly(
+        &self,
+        broker: &str,
+        group: &str,
+        client_id: &str,
+        message: &MessageExt,
+        broker_name: &str,
+    ) -> Result<ConsumeMessageDirectlyResult> {
+        let header = ConsumeMessageDirectlyResultRequestHeader {
+            consumer_group: group.to_owned(),
+            client_id: Some(client_id.to_owned()),
+            msg_id: Some(message.msg_id.clone()),
+            broker_name: Some(broker_name.to_owned()),
+            topic: Some(message.topic.clone()),
+            topic_sys_flag: None,
+            group_sys_flag: None,
+        };
+        self.json(
+            broker,
+            request(request_code::CONSUME_MESSAGE_DIRECTLY, &header),
+        )
+        .await
+    }
+
+    /// The message at a position of the log.
+    pub async fn view_message(&self, broker: &str, offset: i64) -> Result<Option<MessageExt>> {
+        let header = ViewMessageRequestHeader {
+            topic: None,
+            offset,
+        };
+        let response = self
+            .call(broker, request(request_code::VIEW_MESSAGE_BY_ID, &header))
+            .await?;
+        Ok(messages(broker, &response)?.into_iter().next())
+    }
+
+    /// Messages with this key or unique key. The broker compares only hashes, so other keys are
+    /// removed here.
+    pub async fn query_message(
+        &self,
+        broker: &str,
+        topic: &str,
+        key: &str,
+        max: i32,
+        between_ms: (i64, i64),
+        unique: bool,
+    ) -> Result<Vec<MessageExt>> {
+        let header = QueryMessageRequestHeader {
+            topic: topic.to_owned(),
+            key: key.to_owned(),
+            max_num: max,
+            begin_timestamp: between_ms.0,
+            end_timestamp: between_ms.1,
+            unique_key_query: Some(unique),
+        };
+        let response = self
+            .invoke(broker, request(request_code::QUERY_MESSAGE, &header))
+            .await?;
+        if response.code == response_code::QUERY_NOT_FOUND {
+            return Ok(Vec::new());
+        }
+        if !response.is_success() {
+            return Err(AdminError::Refused {
+                address: broker.to_owned(),
+                code: response.code,
+                remark: response.remark.unwrap_or_default(),
+            });
+        }
+        let mut found = messages(broker, &response)?;
+        found.retain(|message| {
+            let value = |name| {
+                message
+                    .properties
+                    .get(name)
+                    .map(String::as_str)
+                    .unwrap_or_default()
+            };
+            message.topic == topic
+                && if unique {
+                    value("UNIQ_KEY") == key
+                } else {
+                    value("KEYS").split_whitespace().any(|word| word == key)
+                }
+        });
+        Ok(found)
+    }
+
+    /// Raw entries of a ConsumeQueue.
+    pub async fn query_consume_queue(
+        &self,
+        broker: &str,
+        topic: &str,
+        queue_id: i32,
+        index: i64,
+        count: i32,
+        group: Option<&str>,
+    ) -> Result<QueryConsumeQueueResponseBody> {
+        let header = QueryConsumeQueueRequestHeader {
+            topic: topic.to_owned(),
+            queue_id,
+            index,
+            count,
+            consumer_group: group.map(str::to_owned),
+        };
+        self.json(broker, request(request_code::QUERY_CONSUME_QUEUE, &header))
+            .await
+    }
+
+    /// Pulls once without waiting: returns the messages from `queue_offset` on, and the next
+    /// offset.
+    pub async fn pull(
+        &self,
+        broker: &str,
+        topic: &str,
+        queue_id: i32,
+        queue_offset: i64,
+        max: i32,
+    ) -> Result<(Vec<MessageExt>, PullMessageResponseHeader)> {
+        let request_header = PullMessageRequestHeader {
+            consumer_group: TOOLS_GROUP.to_owned(),
+            topic: topic.to_owned(),
+            queue_id,
+            queue_offset,
+            max_msg_nums: max,
+            sys_flag: protocol::message::pull_sys_flag::SUBSCRIPTION,
+            subscription: Some("*".to_owned()),
+            expression_type: Some("TAG".to_owned()),
+            ..PullMessageRequestHeader::default()
+        };
+        let response = self
+            .invoke(broker, request(request_code::PULL_MESSAGE, &request_header))
+            .await?;
+        match response.code {
+            response_code::SUCCESS
+            | response_code::PULL_NOT_FOUND
+            | response_code::PULL_RETRY_IMMEDIATELY
+            | response_code::PULL_OFFSET_MOVED => {
+                Ok((messages(broker, &response)?, header(broker, &response)?))
+            }
+            code => Err(AdminError::Refused {
+                address: broker.to_owned(),
+                code,
+                remark: response.remark.unwrap_or_default(),
+            }),
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Offsets of queues and consumer groups, and their reset.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use protocol::body::*;
+use protocol::header::*;
+use protocol::{LanguageCode, request_code, response_code};
+use serde::Serialize;
+
+use crate::client::{AdminClient, request};
+use crate::error::Result;
+use crate::names::{route_brokers, route_queues};
+
+/// The place to which a group is reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OffsetResetTarget {
+    /// The oldest stored message.
+    Start,
+    /// Only new messages.
+    End,
+    /// The first message at or after this time in milliseconds.
+    Time(i64),
+}
+
+/// What a reset would do to one queue.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OffsetResetRow {
+    /// The name of the broker group.
+    pub broker: String,
+    /// The number of the queue on its broker.
+    pub queue_id: i32,
+    /// `None` if the group has no offset yet.
+    pub current: Option<i64>,
+    /// The offset after the reset.
+    pub new: i64,
+    /// Messages that the group will not get.
+    pub skipped: i64,
+    /// Messages that the group will get a second time.
+    pub repeated: i64,
+}
+
+impl OffsetResetRow {
+    fn new(queue: MessageQueue, current: Option<i64>, new: i64) -> Self {
+        let change = current.map_or(0, |current| new - current);
+        Self {
+            broker: queue.broker_name,
+            queue_id: queue.queue_id,
+            current,
+            new,
+            skipped: change.max(0),
+            repeated: (-change).max(0),
+        }
+    }
+}
+
+/// What a reset has done to one queue.
+#[derive(Debug)]
+pub struct QueueReset {
+    /// Topic, broker and number of the queue.
+    pub queue: MessageQueue,
+    /// The group's offset now.
+    pub offset: i64,
+    /// If the broker left the reset to this client: the offsets before, and that of the target.
+    pub offline: Option<(OffsetWrapper, i64)>,
+}
+
+impl AdminClient {
+    /// What [`AdminClient::reset_offsets`] would do to each readable queue.
+    pub async fn preview_reset(
+        &self,
+        route: &TopicRouteData,
+        group: &str,
+        topic: &str,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<OffsetResetRow>> {
+        let queues = route_queues(route, topic, |data| data.read_queue_nums);
+        try_join_all(queues.into_iter().map(|(queue, address)| async move {
+            let new = self.target_offset(&address, &queue, target).await?;
+            let current = self
+                .consumer_offset(&address, group, topic, queue.queue_id)
+                .await?;
+            Ok(OffsetResetRow::new(queue, current, new))
+        }))
+        .await
+    }
+
+    /// Resets a group, online or not, on the brokers of a route. Without `force`, offsets only move
+    /// back. Returns the outcome by broker name.
+    pub async fn reset_offsets(
+        &self,
+        route: &TopicRouteData,
+        group: &str,
+        topic: &str,
+        target: OffsetResetTarget,
+        force: bool,
+    ) -> BTreeMap<String, Result<Vec<QueueReset>>> {
+        let timestamp = match target {
+            OffsetResetTarget::Start => 0,
+            OffsetResetTarget::End => -1,
+            OffsetResetTarget::Time(ms) => ms,
+        };
+        let by_broker = |(queue, offset)| QueueReset {
+            queue,
+            offset,
+            offline: None,
+        };
+        let mut outcomes = BTreeMap::new();
+        for (name, address) in route_brokers(route) {
+            let outcome = match self
+                .reset_offset(&address, group, topic, timestamp, force)
+                .await
+            {
+                // Older brokers reset only groups that are online.
+                Err(error) if error.code() == Some(response_code::CONSUMER_NOT_ONLINE) => {
+                    self.reset_offline(&address, group, topic, target, force)
+                        .await
+                }
+                other => other.map(|offsets| offsets.0.into_iter().map(by_broker).collect()),
+            };
+            outcomes.insert(name, outcome);
+        }
+        outcomes
+    }
+
+    async fn reset_offline(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+        target: OffsetResetTarget,
+        force: bool,
+    ) -> Result<Vec<QueueReset>> {
+        let mut queues = self
+            .consume_stats(broker, group, None)
+            .await?
+            .offset_table
+            .0;
+        queues.retain(|queue, _| queue.topic == topic);
+        if queues.is_empty() {
+            // The group has no offsets for this topic yet.
+            for (queue, range) in self.topic_stats(broker, topic).await?.offset_table.0 {
+                let offsets = queues.entry(queue).or_default();
+                offsets.broker_offset = range.max_offset;
+                offsets.consumer_offset = range.min_offset;
+            }
+        }
+        let mut done = Vec::new();
+        for (queue, before) in queues {
+            let wanted = self.target_offset(broker, &queue, target).await?;
+            let mut offset = before.consumer_offset;
+            if force || wanted <= offset {
+                offset = wanted;
+                self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
+                    .await?;
+            }
+            done.push(QueueReset {
+                queue,
+                offset,
+                offline: Some((before, wanted)),
+            });
+        }
+        Ok(done)
+    }
+
+    async fn target_offset(
+        &self,
+        broker: &str,
+        queue: &MessageQueue,
+        target: OffsetResetTarget,
+    ) -> Result<i64> {
+        let (topic, id) = (&queue.topic, queue.queue_id);
+        match target {
+            OffsetResetTarget::Start => self.min_offset(broker, topic, id).await,
+            OffsetResetTarget::End => self.max_offset(broker, topic, id).await,
+            OffsetResetTarget::Time(ms) => self.search_offset(broker, topic, id, ms).await,
+        }
+    }
+
+    /// The offset that the next message of a queue will get.
+    pub async fn max_offset(&self, broker: &str, topic: &str, queue_id: i32) -> Result<i64> {
+        let header = GetMaxOffsetRequestHeader {
+            topic: topic.to_owned(),
+            queue_id,
+            committed: None,
+        };
+        let request = request(request_code::GET_MAX_OFFSET, &header);
+        let response: GetMaxOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
+    }
+
+    /// The offset of the oldest message of a queue.
+    pub async fn min_offset(&self, broker: &str, topic: &str, queue_id: i32) -> Result<i64> {
+        let header = GetMinOffsetRequestHeader {
+            topic: topic.to_owned(),
+            queue_id,
+        };
+        let request = request(request_code::GET_MIN_OFFSET, &header);
+        let response: GetMinOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
+    }
+
+    /// The offset of the first message that was stored at or after a time.
+    pub async fn search_offset(
+        &self,
+        broker: &str,
+        topic: &str,
+        queue_id: i32,
+        timestamp_ms: i64,
+    ) -> Result<i64> {
+        let header = SearchOffsetRequestHeader {
+            topic: topic.to_owned(),
+            queue_id,
+            timestamp: timestamp_ms,
+            boundary_type: None,
+        };
+        let request = request(request_code::SEARCH_OFFSET_BY_TIMESTAMP, &header);
+        let response: SearchOffsetResponseHeader = self.header(broker, request).await?;
+        Ok(response.offset)
+    }
+
+    /// The committed offset of a group; `None` if there is none.
+    pub async fn consumer_offset(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+        queue_id: i32,
+    ) -> Result<Option<i64>> {
+        let header = QueryConsumerOffsetRequestHeader {
+            consumer_group: group.to_owned(),
+            topic: topic.to_owned(),
+            queue_id,
+            set_zero_if_not_found: Some(false),
+        };
+        let request = request(request_code::QUERY_CONSUMER_OFFSET, &header);
+        match self
+            .header::<QueryConsumerOffsetResponseHeader>(broker, request)
+            .await
+        {
+            Ok(response) => Ok(Some(response.offset)),
+            Err(error) if error.code() == Some(response_code::QUERY_NOT_FOUND) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Commits an offset as a consumer would.
+    pub async fn update_consumer_offset(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+        queue_id: i32,
+        commit_offset: i64,
+    ) -> Result<()> {
+        let header = UpdateConsumerOffsetRequestHeader {
+            consumer_group: group.to_owned(),
+            topic: topic.to_owned(),
+            queue_id,
+            commit_offset,
+        };
+        self.call_unit(
+            broker,
+            request(request_code::UPDATE_CONSUMER_OFFSET, &header),
+        )
+        .await
+    }
+
+    /// Sets the offset of one queue. A consumer of the queue continues from there.
+    pub async fn reset_queue_offset(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+    ) -> Result<()> {
+        let header = ResetOffsetRequestHeader {
+            topic: topic.to_owned(),
+            group: group.to_owned(),
+            timestamp: 0,
+            is_force: true,
+            offset: Some(offset),
+            queue_id: Some(queue_id),
+        };
+        let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
+        request.language = LanguageCode::Java;
+        self.call_unit(broker, request).await
+    }
+
+    /// For each queue of a topic on one broker: the times of its first and last message and of the
+    /// last one that the group has consumed, and how long the next one has been waiting.
+    pub async fn consume_time_span(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+    ) -> Result<Vec<QueueTimeSpan>> {
+        let header = QueryConsumeTimeSpanRequestHeader {
+            topic: topic.to_owned(),
+            group: group.to_owned(),
+        };
+        Ok(self
+            .json::<QueryConsumeTimeSpanBody>(
+                broker,
+                request(request_code::QUERY_CONSUME_TIME_SPAN, &header),
+            )
+            .await?
+            .consume_time_span_set)
+    }
+
+    /// Resets the offsets of a group to a time; −1 means the end of each queue.
+    pub async fn reset_offset(
+        &self,
+        broker: &str,
+        group: &str,
+        topic: &str,
+        timestamp_ms: i64,
+        force: bool,
+    ) -> Result<MessageQueueMap<i64>> {
+        let header = ResetOffsetRequestHeader {
+            topic: topic.to_owned(),
+            group: group.to_owned(),
+            timestamp: timestamp_ms,
+            is_force: force,
+            offset: None,
+            queue_id: None,
+        };
+        let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
+        // The broker writes objects as keys only for languages that can read them.
+        request.language = LanguageCode::Java;
+        Ok(self
+            .json::<ResetOffsetBody>(broker, request)
+            .await?
+            .offset_table)
+    }
+
+    /// Copies the offsets of one group to another.
+    pub async fn clone_group_offset(
+        &self,
+        broker: &str,
+        from: &str,
+        to: &str,
+        topic: Option<&str>,
+        offline: bool,
+    ) -> Result<()> {
+        let header = CloneGroupOffsetRequestHeader {
+            src_group: from.to_owned(),
+            dest_group: to.to_owned(),
+            topic: topic.map(str::to_owned),
+            offline: Some(offline),
+        };
+        self.call_unit(broker, request(request_code::CLONE_GROUP_OFFSET, &header))
+            .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_shows_what_is_skipped_and_repeated() {
+        let rows = [Some(4), Some(12), None]
+            .map(|current| OffsetResetRow::new(MessageQueue::new("T", "a", 0), current, 10));
+        assert_eq!(
+            rows.map(|row| (row.skipped, row.repeated)),
+            [(6, 0), (0, 2), (0, 0)]
+        );
+    }
+}

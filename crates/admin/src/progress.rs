@@ -1,0 +1,170 @@
+//! How far consumer groups have consumed.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use protocol::body::*;
+use protocol::response_code;
+use serde::Serialize;
+
+use crate::client::AdminClient;
+use crate::error::{AdminError, Result};
+use crate::names::{consumer_lag, is_system_group};
+use crate::produce::now_ms;
+
+/// Topics of one group whose waiting times are asked for.
+const MAX_TIMED_TOPICS: usize = 8;
+
+/// What one broker knows of a consumer group.
+#[derive(Debug, Default)]
+pub struct ConsumeProgress {
+    /// The offsets of each queue.
+    pub stats: ConsumeStats,
+    /// For how long the next message of a queue has been waiting, in milliseconds.
+    pub waits: MessageQueueMap<i64>,
+}
+
+/// The progress of a consumer group in one queue.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QueueProgressRow {
+    /// Topic, broker and number of the queue.
+    #[serde(flatten)]
+    pub queue: MessageQueue,
+    /// The offset that the group has committed.
+    pub consumer_offset: i64,
+    /// The end of the queue.
+    pub broker_offset: i64,
+    /// Messages that are not consumed yet.
+    pub lag: i64,
+    /// The lag relative to the other queues, if the caller draws bars.
+    pub lag_percent: u32,
+    /// The age of the oldest message that is not consumed yet.
+    pub lag_ms: Option<i64>,
+    /// When the last consumed message was stored.
+    pub last_consumed_ms: Option<i64>,
+    /// Whether the group has consumed something since the previous sample.
+    pub moved: Option<bool>,
+    /// The client that reads the queue.
+    pub member: Option<String>,
+}
+
+impl ConsumeProgress {
+    /// A row for each queue. `before` gives the consumer offsets of a previous sample.
+    pub fn rows(
+        &self,
+        before: impl Fn(&MessageQueue) -> Option<i64>,
+    ) -> impl Iterator<Item = QueueProgressRow> {
+        self.stats
+            .offset_table
+            .iter()
+            .map(move |(queue, offsets)| QueueProgressRow {
+                queue: queue.clone(),
+                consumer_offset: offsets.consumer_offset,
+                broker_offset: offsets.broker_offset,
+                lag: offsets.lag(),
+                lag_ms: match offsets.lag() {
+                    0 => Some(0),
+                    _ => self.waits.get(queue).copied(),
+                },
+                last_consumed_ms: Some(offsets.last_timestamp).filter(|at| *at > 0),
+                moved: before(queue).map(|offset| offset != offsets.consumer_offset),
+                ..QueueProgressRow::default()
+            })
+    }
+}
+
+/// A consumer group in a list.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupSummary {
+    /// The name of the group.
+    pub group: String,
+    /// The number of connected consumers.
+    pub members: usize,
+    /// Consumed messages per second.
+    pub consume_tps: f64,
+    /// Messages that are not consumed yet.
+    pub lag: i64,
+}
+
+/// `None` if the broker does not know the group or the topic.
+fn if_known(response: Result<ConsumeStats>) -> Result<Option<ConsumeStats>> {
+    use response_code::{CONSUMER_NOT_ONLINE, SUBSCRIPTION_GROUP_NOT_EXIST, TOPIC_NOT_EXIST};
+    match response.as_ref().err().and_then(AdminError::code) {
+        Some(CONSUMER_NOT_ONLINE | SUBSCRIPTION_GROUP_NOT_EXIST | TOPIC_NOT_EXIST) => Ok(None),
+        _ => response.map(Some),
+    }
+}
+
+impl AdminClient {
+    /// The offsets of a group on all masters; `None` if no broker knows the group.
+    pub async fn group_stats(
+        &self,
+        group: &str,
+        topic: Option<&str>,
+    ) -> Result<Option<ConsumeStats>> {
+        let mut sum: Option<ConsumeStats> = None;
+        for address in self.masters(None).await?.values() {
+            if let Some(stats) = if_known(self.consume_stats(address, group, topic).await)? {
+                let sum = sum.get_or_insert_default();
+                sum.consume_tps += stats.consume_tps;
+                sum.offset_table.extend(stats.offset_table);
+            }
+        }
+        Ok(sum)
+    }
+
+    /// The consumer groups of all masters, without those of the system.
+    pub async fn group_summaries(&self) -> Result<Vec<GroupSummary>> {
+        let masters = self.masters(None).await?;
+        let mut groups = BTreeSet::new();
+        for address in masters.values() {
+            let table = self.subscription_groups(address).await?;
+            groups.extend(table.subscription_group_table.into_keys());
+        }
+        let mut summaries = Vec::new();
+        for group in groups.into_iter().filter(|group| !is_system_group(group)) {
+            let mut members = BTreeSet::new();
+            for address in masters.values() {
+                if let Some(connection) = self.consumer_connection(address, &group).await? {
+                    members.extend(connection.connection_set.into_iter().map(|c| c.client_id));
+                }
+            }
+            let stats = self.group_stats(&group, None).await?.unwrap_or_default();
+            summaries.push(GroupSummary {
+                group,
+                members: members.len(),
+                consume_tps: stats.consume_tps,
+                lag: consumer_lag(&stats),
+            });
+        }
+        Ok(summaries)
+    }
+
+    /// The offsets of a group on one broker, and the age of its lag.
+    pub async fn consume_progress(&self, broker: &str, group: &str) -> Result<ConsumeProgress> {
+        let stats = if_known(self.consume_stats(broker, group, None).await)?.unwrap_or_default();
+        let behind: BTreeSet<&String> = stats
+            .offset_table
+            .iter()
+            .filter(|(_, offsets)| offsets.lag() > 0)
+            .map(|(queue, _)| &queue.topic)
+            .collect();
+        let spans = behind
+            .into_iter()
+            .take(MAX_TIMED_TOPICS)
+            .map(|topic| self.consume_time_span(broker, group, topic));
+        let now = now_ms();
+        let waits = join_all(spans)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            // If the next message is deleted already, brokers subtract −1 from the current time.
+            .filter(|span| (0..now).contains(&span.delay_time))
+            .map(|span| (span.message_queue, span.delay_time))
+            .collect();
+        Ok(ConsumeProgress { stats, waits })
+    }
+}

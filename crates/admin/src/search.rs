@@ -1,0 +1,418 @@
+//! Finds messages on all brokers of a topic: in the index, or by reading its queues backwards.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use protocol::body::*;
+use protocol::message::{MessageId, property};
+use serde::Serialize;
+
+use crate::client::AdminClient;
+use crate::error::{AdminError, MissingBrokers, Result};
+use crate::message::{MAX_CONTENT, MessageExt};
+use crate::names::{route_brokers, route_queues, select_broker_addr};
+
+/// Time between two reports of how far a search is.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Messages of one request, and of the first requests to all queues.
+const BATCH: i64 = 32;
+
+const FIRST_READ: i64 = 512;
+
+/// When a search stops early.
+#[derive(Clone, Copy, Debug)]
+pub struct SearchLimits {
+    /// Matching messages.
+    pub found: usize,
+    /// Messages that are read.
+    pub read: usize,
+    /// Duration of the search.
+    pub time: Duration,
+}
+
+/// Why a search has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SearchEnd {
+    /// There are no more messages.
+    #[default]
+    Complete,
+    /// There are no more on the brokers that respond.
+    Silent,
+    /// [`SearchLimits::found`] is reached.
+    Full,
+    /// [`SearchLimits::read`] is reached.
+    Limit,
+    /// [`SearchLimits::time`] is over.
+    Time,
+    /// The index has returned as many as were requested.
+    Most,
+}
+
+/// What a search looks for.
+#[derive(Clone, Debug, Default)]
+pub struct SearchCriteria {
+    /// The tag of the messages; empty for any.
+    pub tag: String,
+    /// A part of the body, or a property as `name=value`.
+    pub text: String,
+    /// The first millisecond that counts.
+    pub from_ms: i64,
+    /// The last millisecond that counts.
+    pub to_ms: i64,
+    /// Messages of that last millisecond that an earlier part of the search has read.
+    pub skip: usize,
+}
+
+impl SearchCriteria {
+    fn matches(&self, message: &MessageExt) -> bool {
+        let get = |name: &str| message.properties.get(name).map(String::as_str);
+        if !self.tag.is_empty() && get(property::TAGS) != Some(&self.tag) {
+            return false;
+        }
+        if self.text.is_empty() {
+            return true;
+        }
+        if let Some((name, value)) = self.text.split_once('=')
+            && get(name) == Some(value)
+        {
+            return true;
+        }
+        let content = message.content(MAX_CONTENT).unwrap_or_default();
+        let text = self.text.as_bytes();
+        content.windows(text.len()).any(|part| part == text)
+    }
+}
+
+/// What a search has found.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SearchResults<T> {
+    /// The newest come first.
+    pub messages: Vec<T>,
+    /// Messages that were read.
+    pub read: usize,
+    /// Why the search ended.
+    pub end: SearchEnd,
+    /// Where the search goes on: the last millisecond that counts, and messages of it to skip.
+    pub next: Option<(i64, usize)>,
+    /// Brokers whose messages may be missing.
+    #[serde(flatten)]
+    pub missing: MissingBrokers,
+}
+
+/// Reads one queue from its end to its beginning.
+struct ReverseQueueCursor {
+    address: String,
+    queue: MessageQueue,
+    first: i64,
+    /// The offset after the next message that is not read yet.
+    next: i64,
+    /// The oldest comes first.
+    read: Vec<MessageExt>,
+}
+
+impl ReverseQueueCursor {
+    async fn new(
+        admin: &AdminClient,
+        address: &str,
+        queue: &MessageQueue,
+        wanted: &SearchCriteria,
+        batch: i64,
+    ) -> Result<Self, AdminError> {
+        let (topic, id) = (&queue.topic, queue.queue_id);
+        let first = admin.min_offset(address, topic, id).await?;
+        let first = match wanted.from_ms {
+            0 => first,
+            from => admin
+                .search_offset(address, topic, id, from)
+                .await?
+                .max(first),
+        };
+        let next = match wanted.to_ms {
+            i64::MAX => admin.max_offset(address, topic, id).await?,
+            to => admin.search_offset(address, topic, id, to + 1).await?,
+        };
+        let mut cursor = Self {
+            address: address.to_owned(),
+            queue: queue.clone(),
+            first,
+            next,
+            read: Vec::new(),
+        };
+        cursor.fill(admin, batch).await?;
+        Ok(cursor)
+    }
+
+    /// Reads the messages before the ones that were read last.
+    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<(), AdminError> {
+        while self.read.is_empty() && self.next > self.first {
+            let begin = (self.next - batch).max(self.first);
+            let mut at = begin;
+            // A response may have fewer messages than it was asked for.
+            while at < self.next {
+                let most = i32::try_from(self.next - at).unwrap_or(i32::MAX);
+                let (found, head) = admin
+                    .pull(
+                        &self.address,
+                        &self.queue.topic,
+                        self.queue.queue_id,
+                        at,
+                        most,
+                    )
+                    .await?;
+                at = match found.last() {
+                    Some(last) => last.queue_offset + 1,
+                    None if head.next_begin_offset > at => head.next_begin_offset,
+                    None => self.next,
+                };
+                self.read.extend(found);
+            }
+            self.read.retain(|message| message.queue_offset < self.next);
+            self.next = begin;
+        }
+        Ok(())
+    }
+
+    /// The newest messages come first; of the same millisecond, always in the same order.
+    fn rank(&self) -> Option<(i64, &MessageQueue, i64)> {
+        let head = self.read.last()?;
+        Some((head.store_timestamp, &self.queue, head.queue_offset))
+    }
+}
+
+/// A search for the newest messages of a topic. Whoever drops it, ends it: nothing more is read.
+pub struct MessageSearch<T> {
+    wanted: SearchCriteria,
+    limits: SearchLimits,
+    row: fn(&str, &MessageExt) -> T,
+    began: Instant,
+    cursors: Vec<ReverseQueueCursor>,
+    /// When the message was stored that was read last, and how many of this millisecond were read.
+    last: (i64, usize),
+    /// The results so far.
+    pub found: SearchResults<T>,
+}
+
+impl<T: Default> MessageSearch<T> {
+    /// Looks for the ends of the queues. `row` gets the broker name and a matching message, and
+    /// returns what is kept of it.
+    pub async fn begin(
+        admin: &AdminClient,
+        route: &TopicRouteData,
+        topic: &str,
+        wanted: SearchCriteria,
+        limits: SearchLimits,
+        row: fn(&str, &MessageExt) -> T,
+    ) -> Self {
+        // Queues that consumers no longer read may still have messages.
+        let queues = route_queues(route, topic, |q| q.read_queue_nums.max(q.write_queue_nums));
+        let began = Instant::now();
+        let batch = (FIRST_READ / i64::try_from(queues.len().max(1)).unwrap_or(1)).clamp(4, BATCH);
+        let opened = queues
+            .iter()
+            .map(|(queue, address)| ReverseQueueCursor::new(admin, address, queue, &wanted, batch));
+        let mut found = SearchResults::default();
+        let mut cursors = Vec::new();
+        for ((queue, _), cursor) in queues.iter().zip(join_all(opened).await) {
+            match cursor {
+                Ok(cursor) => cursors.push(cursor),
+                Err(error) => found
+                    .missing
+                    .add(&queue.broker_name, error.code().is_some()),
+            }
+        }
+        Self {
+            last: (wanted.to_ms, 0),
+            wanted,
+            limits,
+            row,
+            began,
+            cursors,
+            found,
+        }
+    }
+
+    /// Reads on for a moment. Returns whether the search is not at its end.
+    pub async fn advance(&mut self, admin: &AdminClient) -> bool {
+        let began = Instant::now();
+        loop {
+            if let Some(end) = self.step(admin).await {
+                let found = &mut self.found;
+                let all_answered = found.missing.silent.is_empty();
+                found.next = (end != SearchEnd::Complete).then_some(self.last);
+                found.end = match end {
+                    SearchEnd::Complete if !all_answered => SearchEnd::Silent,
+                    end => end,
+                };
+                found.missing.sort_and_dedup();
+                return false;
+            }
+            if began.elapsed() >= PROGRESS_INTERVAL {
+                return true;
+            }
+        }
+    }
+
+    /// Searches to the end.
+    pub async fn finish(mut self, admin: &AdminClient) -> SearchResults<T> {
+        while self.advance(admin).await {}
+        self.found
+    }
+
+    /// Looks at one message. Returns why the search ends, if it does.
+    async fn step(&mut self, admin: &AdminClient) -> Option<SearchEnd> {
+        let newest = self
+            .cursors
+            .iter_mut()
+            .max_by(|a, b| a.rank().cmp(&b.rank()));
+        let Some(cursor) = newest.filter(|cursor| !cursor.read.is_empty()) else {
+            return Some(SearchEnd::Complete);
+        };
+        if self.found.messages.len() >= self.limits.found {
+            return Some(SearchEnd::Full);
+        }
+        if self.found.read >= self.limits.read {
+            return Some(SearchEnd::Limit);
+        }
+        if self.began.elapsed() >= self.limits.time {
+            return Some(SearchEnd::Time);
+        }
+        let message = cursor.read.pop()?;
+        if cursor.read.is_empty()
+            && let Err(error) = cursor.fill(admin, BATCH).await
+        {
+            let missing = &mut self.found.missing;
+            missing.add(&cursor.queue.broker_name, error.code().is_some());
+            cursor.next = cursor.first;
+        }
+        if message.store_timestamp != self.last.0 {
+            self.last = (message.store_timestamp, 0);
+        }
+        self.last.1 += 1;
+        if self.last.0 == self.wanted.to_ms && self.last.1 <= self.wanted.skip {
+            return None;
+        }
+        self.found.read += 1;
+        if self.wanted.matches(&message) {
+            let row = (self.row)(&cursor.queue.broker_name, &message);
+            self.found.messages.push(row);
+        }
+        None
+    }
+}
+
+impl AdminClient {
+    /// The messages with a key or a unique id, the oldest first.
+    pub async fn query_topic(
+        &self,
+        route: &TopicRouteData,
+        topic: &str,
+        key: &str,
+        max: i32,
+        unique: bool,
+    ) -> Result<Vec<MessageExt>> {
+        let mut found = Vec::new();
+        for address in route_brokers(route).values() {
+            found.extend(
+                self.query_message(address, topic, key, max, (0, i64::MAX), unique)
+                    .await?,
+            );
+        }
+        found.sort_by_key(|message| message.store_timestamp);
+        found.truncate(usize::try_from(max).unwrap_or(0));
+        Ok(found)
+    }
+
+    /// The message with this unique id or offset id.
+    pub async fn find_message(
+        &self,
+        route: &TopicRouteData,
+        topic: &str,
+        id: &str,
+    ) -> Result<Option<MessageExt>> {
+        match self.query_topic(route, topic, id, 1, true).await?.pop() {
+            None => self.by_offset_id(route, topic, id).await,
+            found => Ok(found),
+        }
+    }
+
+    async fn by_offset_id(
+        &self,
+        route: &TopicRouteData,
+        topic: &str,
+        id: &str,
+    ) -> Result<Option<MessageExt>> {
+        let Some(id) = MessageId::parse(id) else {
+            return Ok(None);
+        };
+        // A unique id can look like an offset id with a random address.
+        let host = id.host.to_string();
+        let has_host = |broker: &BrokerData| broker.broker_addrs.values().any(|a| *a == host);
+        if !route.broker_datas.iter().any(has_host) {
+            return Ok(None);
+        }
+        let found = self.view_message(&host, id.offset).await?;
+        Ok(found.filter(|message| message.topic == topic))
+    }
+
+    /// The messages with this unique id, offset id or key, from the brokers that respond. `row` is
+    /// as in [`MessageSearch::begin`].
+    pub async fn look_up<T: Default>(
+        &self,
+        route: &TopicRouteData,
+        topic: &str,
+        id: &str,
+        most: usize,
+        row: fn(&str, &MessageExt) -> T,
+    ) -> SearchResults<T> {
+        let max = i32::try_from(most).unwrap_or(i32::MAX);
+        let responses = join_all(route.broker_datas.iter().map(|broker| async move {
+            let only = TopicRouteData {
+                broker_datas: vec![broker.clone()],
+                ..TopicRouteData::default()
+            };
+            let mut found = self.query_topic(&only, topic, id, max, true).await?;
+            found.extend(self.query_topic(&only, topic, id, max, false).await?);
+            found.extend(self.by_offset_id(&only, topic, id).await.ok().flatten());
+            Ok::<_, AdminError>(found)
+        }))
+        .await;
+        let (mut results, mut sorted) = (SearchResults::default(), BTreeMap::new());
+        for (broker, response) in route.broker_datas.iter().zip(responses) {
+            let name = &broker.broker_name;
+            match response {
+                Ok(found) => sorted.extend(found.iter().map(|m| {
+                    let rank = (Reverse(m.store_timestamp), name, m.queue_id, m.queue_offset);
+                    (rank, row(name, m))
+                })),
+                Err(error) => results.missing.add(name, error.code().is_some()),
+            }
+        }
+        results.read = sorted.len();
+        results.messages = sorted.into_values().collect();
+        if results.read >= most {
+            results.end = SearchEnd::Most;
+        }
+        results
+    }
+
+    /// The message at an offset of a queue; `None` if there is none, or no longer.
+    pub async fn message_at(
+        &self,
+        route: &TopicRouteData,
+        queue: &MessageQueue,
+        offset: i64,
+    ) -> Result<Option<MessageExt>> {
+        let Some(address) = select_broker_addr(route, &queue.broker_name) else {
+            return Ok(None);
+        };
+        let (mut found, _) = self
+            .pull(&address, &queue.topic, queue.queue_id, offset, 1)
+            .await?;
+        Ok(found.pop().filter(|message| message.queue_offset == offset))
+    }
+}

@@ -1,0 +1,258 @@
+//! Topics, on one broker and in a whole cluster.
+
+use futures::future::join_all;
+use protocol::body::*;
+use protocol::constants::ORDER_TOPIC_CONFIG;
+use protocol::header::*;
+use protocol::{RemotingCommand, request_code, response_code};
+
+use crate::client::{AdminClient, PagedTableSpec, request};
+use crate::error::Result;
+
+const TOPICS: PagedTableSpec = PagedTableSpec {
+    code: request_code::GET_ALL_TOPIC_CONFIG,
+    what: "the topics",
+    from: "topicSeq",
+    most: "maxTopicNum",
+    total: "totalTopicNum",
+};
+
+/// What happens to the entries of other brokers in an ordered topic's `orderConf`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrderConfUpdate {
+    /// They are removed, because the change is for the whole cluster.
+    Replace,
+    /// They stay.
+    Merge,
+}
+
+/// The outcome of a change of a topic on each server.
+#[derive(Debug)]
+#[must_use]
+pub struct TopicChangeReport<T> {
+    /// One result for each broker, in the order in which they were given.
+    pub brokers: Vec<Result<()>>,
+    /// `None` if the name servers need no change, or if a broker has failed.
+    pub name_servers: Option<Result<T>>,
+}
+
+impl<T> TopicChangeReport<T> {
+    /// The result of the name servers, for callers that stop at a failure.
+    ///
+    /// # Errors
+    ///
+    /// The first error of any server.
+    pub fn into_result(self) -> Result<Option<T>> {
+        self.brokers.into_iter().collect::<Result<()>>()?;
+        self.name_servers.transpose()
+    }
+}
+
+impl AdminClient {
+    /// Creates or changes a topic on these masters. For an ordered topic, it then writes their
+    /// entries of `orderConf` to the name servers, and reports them: `broker-a:4;broker-b:4`.
+    /// `attributes` are changes as in [`AdminClient::change_topic`].
+    pub async fn apply_topic(
+        &self,
+        masters: &[String],
+        topic: &TopicConfig,
+        attributes: Option<&str>,
+        update: OrderConfUpdate,
+    ) -> TopicChangeReport<String> {
+        let change = |address| self.change_topic(address, topic, attributes);
+        let brokers = join_all(masters.iter().map(String::as_str).map(change)).await;
+        let mut name_servers = None;
+        if topic.order && brokers.iter().all(Result::is_ok) {
+            name_servers = Some(self.write_order_conf(masters, topic, update).await);
+        }
+        TopicChangeReport {
+            brokers,
+            name_servers,
+        }
+    }
+
+    async fn write_order_conf(
+        &self,
+        addresses: &[String],
+        topic: &TopicConfig,
+        update: OrderConfUpdate,
+    ) -> Result<String> {
+        let mut brokers = self.masters(None).await?;
+        brokers.retain(|_, address| addresses.contains(address));
+        let mut entries: Vec<String> = brokers
+            .keys()
+            .map(|broker| format!("{broker}:{}", topic.write_queue_nums))
+            .collect();
+        let (name, own) = (&topic.topic_name, entries.join(";"));
+        if update == OrderConfUpdate::Merge
+            && let Some(before) = self.get_kv(ORDER_TOPIC_CONFIG, name).await?
+        {
+            let broker_of = |entry: &str| Some(entry.split_once(':')?.0.to_owned());
+            let is_other =
+                |entry: &&str| broker_of(entry).is_some_and(|b| !brokers.contains_key(&b));
+            entries.extend(before.split(';').filter(is_other).map(str::to_owned));
+            entries.sort_by_key(|entry| broker_of(entry));
+        }
+        self.put_kv(ORDER_TOPIC_CONFIG, name, &entries.join(";"))
+            .await?;
+        Ok(own)
+    }
+
+    /// Deletes a topic on these masters, and then its route for one cluster or for all. In the
+    /// other order, a broker would register the topic again.
+    pub async fn delete_topic(
+        &self,
+        masters: impl IntoIterator<Item = &String>,
+        topic: &str,
+        cluster: Option<&str>,
+    ) -> TopicChangeReport<()> {
+        let brokers = join_all(
+            masters
+                .into_iter()
+                .map(|address| self.delete_topic_in_broker(address, topic)),
+        )
+        .await;
+        let mut name_servers = None;
+        if brokers.iter().all(Result::is_ok) {
+            name_servers = Some(self.delete_topic_in_name_servers(topic, cluster).await);
+        }
+        TopicChangeReport {
+            brokers,
+            name_servers,
+        }
+    }
+
+    /// Creates or changes a topic on one broker. See also [`AdminClient::apply_topic`].
+    pub async fn create_topic(&self, broker: &str, topic: &TopicConfig) -> Result<()> {
+        let attributes: Vec<String> = topic
+            .attributes
+            .iter()
+            .map(|(key, value)| format!("+{key}={value}"))
+            .collect();
+        let attributes = (!attributes.is_empty()).then(|| attributes.join(","));
+        self.change_topic(broker, topic, attributes.as_deref())
+            .await
+    }
+
+    /// Like [`AdminClient::create_topic`], with changes of attributes as the protocol has them:
+    /// `+key=value,-key`.
+    pub async fn change_topic(
+        &self,
+        broker: &str,
+        topic: &TopicConfig,
+        attributes: Option<&str>,
+    ) -> Result<()> {
+        let header = CreateTopicRequestHeader {
+            topic: topic.topic_name.clone(),
+            default_topic: "TBW102".to_owned(),
+            read_queue_nums: topic.read_queue_nums,
+            write_queue_nums: topic.write_queue_nums,
+            perm: topic.perm,
+            topic_filter_type: Some(topic.topic_filter_type.to_string()),
+            topic_sys_flag: Some(topic.topic_sys_flag),
+            order: topic.order,
+            attributes: attributes.map(str::to_owned),
+            force: None,
+        };
+        self.call_unit(
+            broker,
+            request(request_code::UPDATE_AND_CREATE_TOPIC, &header),
+        )
+        .await
+    }
+
+    /// Creates or changes several topics on one broker.
+    pub async fn create_topics(
+        &self,
+        broker: &str,
+        topics: &CreateTopicListRequestBody,
+    ) -> Result<()> {
+        let request =
+            RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC_LIST).json_body(topics);
+        self.call_unit(broker, request).await
+    }
+
+    /// Deletes a topic on one broker. See also [`AdminClient::delete_topic`].
+    pub async fn delete_topic_in_broker(&self, broker: &str, topic: &str) -> Result<()> {
+        let header = DeleteTopicRequestHeader {
+            topic: topic.to_owned(),
+        };
+        self.call_unit(
+            broker,
+            request(request_code::DELETE_TOPIC_IN_BROKER, &header),
+        )
+        .await
+    }
+
+    /// All topics of a broker.
+    pub async fn topic_configs(&self, broker: &str) -> Result<TopicConfigSerializeWrapper> {
+        let table = self.changed_topic_configs(broker, None).await?;
+        Ok(table.unwrap_or_default())
+    }
+
+    /// All topics of a broker; `None` if its table still has this version.
+    pub async fn changed_topic_configs(
+        &self,
+        broker: &str,
+        known: Option<DataVersion>,
+    ) -> Result<Option<TopicConfigSerializeWrapper>> {
+        let rows = |page: TopicConfigSerializeWrapper| (page.data_version, page.topic_config_table);
+        let table = self.fetch_paged_table(broker, &TOPICS, known, rows).await?;
+        Ok(table.map(
+            |(data_version, topic_config_table)| TopicConfigSerializeWrapper {
+                data_version,
+                topic_config_table,
+                ..TopicConfigSerializeWrapper::default()
+            },
+        ))
+    }
+
+    /// The settings of one topic; `None` if the broker does not have it.
+    pub async fn topic_config(&self, broker: &str, topic: &str) -> Result<Option<TopicConfig>> {
+        let header = GetTopicConfigRequestHeader {
+            topic: topic.to_owned(),
+            lo: None,
+        };
+        match self
+            .json(broker, request(request_code::GET_TOPIC_CONFIG, &header))
+            .await
+        {
+            Ok(config) => Ok(Some(config)),
+            Err(error) if error.code() == Some(response_code::TOPIC_NOT_EXIST) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The topics that the broker makes itself.
+    pub async fn system_topics(&self, broker: &str) -> Result<TopicList> {
+        let code = request_code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER;
+        self.json(broker, RemotingCommand::request(code)).await
+    }
+
+    /// What would be missing if the broker were removed. Only our masters answer this.
+    pub async fn unread_messages(&self, broker: &str) -> Result<UnreadMessages> {
+        let code = request_code::GET_UNREAD_MESSAGES;
+        self.json(broker, RemotingCommand::request(code)).await
+    }
+
+    /// The first and last offset of each queue of a topic.
+    pub async fn topic_stats(&self, broker: &str, topic: &str) -> Result<TopicStatsTable> {
+        let header = GetTopicStatsInfoRequestHeader {
+            topic: topic.to_owned(),
+        };
+        self.json(broker, request(request_code::GET_TOPIC_STATS_INFO, &header))
+            .await
+    }
+
+    /// The groups that consume a topic.
+    pub async fn topic_consume_by_who(&self, broker: &str, topic: &str) -> Result<GroupList> {
+        let header = QueryTopicConsumeByWhoRequestHeader {
+            topic: topic.to_owned(),
+        };
+        self.json(
+            broker,
+            request(request_code::QUERY_TOPIC_CONSUME_BY_WHO, &header),
+        )
+        .await
+    }
+}
