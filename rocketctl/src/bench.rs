@@ -34,11 +34,13 @@ pub(crate) struct CommonBenchArgs {
     /// running local cluster, else 127.0.0.1:10911.
     #[arg(long)]
     broker: Option<String>,
+    /// Number of connections
     #[arg(long, default_value_t = 16)]
     connections: usize,
     /// Requests in flight on each connection.
     #[arg(long, default_value_t = 1)]
     window: usize,
+    /// Topic name
     #[arg(long, default_value = "RocketctlBench")]
     topic: String,
     /// Number of queues that the connections use.
@@ -61,6 +63,7 @@ pub(crate) struct CommonBenchArgs {
     /// on its port.
     #[arg(long)]
     pid: Option<u32>,
+    /// Output format
     #[arg(short, long, value_parser = ["table", "json"], default_value = "table")]
     output: String,
 }

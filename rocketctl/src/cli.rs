@@ -16,7 +16,7 @@ use crate::local::commands::{self, DownArgs, LogsArgs, StatusArgs, UpArgs};
 use crate::message::{ConsumeArgs, SendArgs};
 use crate::servers::MulticallProgram;
 use crate::state::local_broker;
-use crate::{admin, kubernetes, mqadmin};
+use crate::{admin, help, kubernetes, mqadmin, output};
 
 /// Runs RocketMQ clusters on this computer, and manages any RocketMQ cluster.
 #[derive(Parser, Debug)]
@@ -38,8 +38,12 @@ enum Command {
     Status(StatusArgs),
     /// Show the logs of a local cluster
     Logs(LogsArgs),
-    /// Make a RocketCluster file of the objects of apache/rocketmq-operator, or of StatefulSets
-    /// with Apache RocketMQ
+    /// Print a completion script for a shell
+    Completion {
+        /// The shell that will load the script
+        shell: clap_complete::Shell,
+    },
+    /// Convert manifests of apache/rocketmq-operator, or StatefulSets, to a RocketCluster
     Convert(ConvertArgs),
     /// Send messages
     Send(SendArgs),
@@ -57,14 +61,16 @@ enum Command {
     /// Show stored messages
     #[command(subcommand)]
     Message(admin::message::MessageCommand),
-    /// Show consumer groups
+    /// List and resend the messages that a group has failed to consume
+    #[command(subcommand)]
+    DeadLetter(admin::dead_letter::DeadLetterCommand),
+    /// List and diagnose consumer groups, and reset their offsets
     #[command(subcommand)]
     Consumer(admin::consumer::ConsumerCommand),
     /// Create, list and delete users, and import them from another broker
     #[command(subcommand)]
     User(admin::user::UserCommand),
-    /// Save the log, the topics and the consumer offsets of a broker group, and restore them to a
-    /// point in time
+    /// Back up a broker group, and restore it to a point in time
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Show the cluster in a browser
@@ -140,7 +146,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
-    let matches = Cli::command().try_get_matches_from(args)?;
+    let matches = help::decorate(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
     cli.global.is_remote = is_given(&matches, "namesrv");
     for (option, shown) in [("namesrv", "-n"), ("local", "--local")] {
@@ -189,7 +195,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     let global = &cli.global;
     // Backups connect to no RocketMQ server, so they need no user. The sidecar has a secret key
     // without an access key, to verify the operator's requests.
-    if !matches!(cli.command, Command::Backup(_)) {
+    if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
         connect_as(ClientIdentity {
             local_first: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.identity()?
@@ -232,6 +238,16 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Consumer(command) => {
             block_on(admin::consumer::run(&global.name_servers()?, command))
         }
+        Command::DeadLetter(command) => {
+            block_on(admin::dead_letter::run(&global.name_servers()?, command))
+        }
+        Command::Completion { shell } => {
+            // The generator panics if the output is closed.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "rocketctl", &mut script);
+            output::print(&String::from_utf8(script)?);
+            Ok(())
+        }
         Command::User(command) => block_on(admin::user::run(global, command)),
         Command::Backup(command) => block_on(crate::backup::run(&command)),
         Command::Console(args) => console::run(&global.name_servers()?, &args),
@@ -263,6 +279,48 @@ mod tests {
     #[test]
     fn the_command_line_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_and_argument_has_help() {
+        let mut open = vec![
+            Cli::command(),
+            mqadmin::parser(),
+            kubernetes::PluginCli::command(),
+        ];
+        while let Some(command) = open.pop() {
+            assert!(command.get_about().is_some(), "{command}");
+            for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+                let id = arg.get_id();
+                assert!(arg.get_help().is_some(), "{command}: {id}");
+                assert_eq!(
+                    arg.get_help_heading() == Some("Global options"),
+                    arg.is_global_set(),
+                    "{command}: {id}"
+                );
+            }
+            open.extend(command.get_subcommands().cloned());
+        }
+    }
+
+    #[test]
+    fn the_help_has_every_command_and_valid_examples() {
+        let help = is_command(&["rocketctl", "-h"]).unwrap_err().to_string();
+        for command in Cli::command().get_subcommands() {
+            assert!(help.contains(&format!("\n  {command} ")), "{command}");
+        }
+        assert!(help.contains("--namesrv"), "{help}");
+        for example in [help::EXAMPLES, help::FIRST_STEPS].concat() {
+            let line = format!("rocketctl {example}");
+            let words: Vec<&str> = line.split(' ').take_while(|word| *word != ">").collect();
+            if let Err(error) = is_command(&words) {
+                assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{line}: {error}");
+            }
+        }
+        let help = is_command(&["rocketctl", "consume", "-h"])
+            .unwrap_err()
+            .to_string();
+        assert!(help.contains("rocketctl consume -t") && !help.contains("rocketctl consumer"));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::client::ClientIdentity;
 use crate::state::{DataRoot, local_name_servers};
 
 #[derive(Args, Debug, Clone)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalArgs {
     /// Name servers, host:port separated by ';' (default: those of the running local cluster)
     #[arg(

@@ -20,6 +20,7 @@ mod console;
 mod convert;
 mod credentials;
 mod global_args;
+mod help;
 mod kubernetes;
 mod local;
 mod manifest;
@@ -27,6 +28,7 @@ mod message;
 mod mqadmin;
 mod servers;
 mod state;
+mod time_args;
 
 pub use backup::backup_metrics;
 pub use cli::main;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use admin::{
     AdminClient, AdminError, MessageExt, SendResult, TOOLS_GROUP, publish_queues, read_queues,
@@ -31,6 +31,7 @@ use tokio::task::JoinHandle;
 
 use crate::client::admin;
 use crate::output::{OutputFormat, sanitize, time};
+use crate::time_args::{duration, now_ms};
 
 const SUSPEND: Duration = Duration::from_secs(15);
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,6 +46,7 @@ const MAX_INFLATED: u64 = 16 * 1024 * 1024;
 
 #[derive(Args, Debug)]
 pub(crate) struct SendArgs {
+    /// Topic name
     #[arg(short = 't', long)]
     topic: String,
     /// Text to send (default: every line of standard input is a message)
@@ -53,31 +55,39 @@ pub(crate) struct SendArgs {
     /// Send the content of a file
     #[arg(short = 'f', long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Tag of the message, by which consumers can filter
     #[arg(long)]
     tag: Option<String>,
     /// Keys of the message, separated by spaces
     #[arg(short = 'k', long)]
     key: Option<String>,
-    /// Deliver the message later: a delay level from 1 (1 s) to 18 (2 h)
-    #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u8).range(1..=18))]
-    delay: Option<u8>,
+    /// Deliver the message later: a duration such as 90s or 2h (not with Apache RocketMQ 4), or a
+    /// delay level from 1 (1 s) to 18 (2 h)
+    #[arg(long, value_name = "DURATION|LEVEL", value_parser = delay_property)]
+    delay: Option<(&'static str, String)>,
+    /// Keep the order of all messages with this key: they go to the same queue
+    #[arg(long, value_name = "KEY", conflicts_with = "delay")]
+    message_group: Option<String>,
     /// Additional properties
     #[arg(short = 'p', long = "property", value_name = "NAME=VALUE")]
     properties: Vec<String>,
     /// Number of times that the message is sent
     #[arg(short = 'c', long, default_value_t = 1)]
     count: u64,
+    /// Producer group
     #[arg(short = 'g', long, default_value = "rocketctl_producer")]
     group: String,
     /// Print only the number of messages
     #[arg(short = 'q', long)]
     quiet: bool,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ConsumeArgs {
+    /// Topic name
     #[arg(short = 't', long)]
     topic: String,
     /// Consume as a member of this group: the members share the queues, and the group's offsets are
@@ -98,6 +108,7 @@ pub(crate) struct ConsumeArgs {
     /// given)
     #[arg(short = 'F', long)]
     follow: bool,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -105,12 +116,16 @@ pub(crate) struct ConsumeArgs {
 /// The queues of a topic are asked for again after this time, as other clients do.
 const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-fn now_ms() -> i64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .ok()
-        .and_then(|d| i64::try_from(d.as_millis()).ok())
-        .unwrap_or(0)
+/// The message property for a value of `--delay`.
+fn delay_property(text: &str) -> Result<(&'static str, String)> {
+    match text.parse::<u64>() {
+        Ok(level @ 1..=18) => Ok((property::DELAY, level.to_string())),
+        Ok(number) => bail!("delay levels are 1 to 18; a duration needs a unit, as in {number}s"),
+        Err(_) => Ok((
+            property::TIMER_DELAY_MS,
+            duration(text)?.as_millis().to_string(),
+        )),
+    }
 }
 
 /// The queues that accept messages for a topic, with the addresses of their masters.
@@ -125,7 +140,8 @@ pub(crate) async fn writable_queues(
             format!("no broker has the topic {topic}, and brokers do not create topics automatically: `rocketctl topic create {topic}`")
         })?,
     };
-    let queues = publish_queues(&route, topic);
+    let mut queues = publish_queues(&route, topic);
+    queues.sort();
     if queues.is_empty() {
         bail!("there is no master with a writable queue for {topic}");
     }
@@ -204,11 +220,13 @@ impl CliProducer<'_> {
         let args = self.args;
         let unique = unique_id(self.sent);
         let mut properties = Vec::new();
-        let delay = args.delay.map(|d| d.to_string());
+        if let Some((name, value)) = &args.delay {
+            push_property(&mut properties, name, value.as_bytes());
+        }
         let known = [
             (property::TAGS, args.tag.as_deref()),
             (property::KEYS, args.key.as_deref()),
-            (property::DELAY, delay.as_deref()),
+            (property::SHARDING_KEY, args.message_group.as_deref()),
         ];
         for (name, value) in known.into_iter().filter_map(|(n, v)| Some((n, v?))) {
             push_property(&mut properties, name, value.as_bytes());
@@ -261,7 +279,12 @@ impl CliProducer<'_> {
     ) -> Result<(MessageQueue, SendResult)> {
         let (admin, group) = (&self.admin, &self.args.group);
         let mut failure = anyhow::anyhow!("nothing was sent");
-        for (queue, address) in attempts(&self.queues, start) {
+        // A message group has one queue, as with upstream's `SelectMessageQueueByHash`.
+        let (start, most) = match &self.args.message_group {
+            Some(key) => (java_string_hash(key).unsigned_abs() as usize, 1),
+            None => (start, usize::MAX),
+        };
+        for (queue, address) in attempts(&self.queues, start).take(most) {
             match send_to(admin, group, queue, address, properties, body).await {
                 Ok(sent) => return Ok((queue.clone(), sent)),
                 Err(error) => failure = error.into(),

@@ -2,6 +2,8 @@
 //! therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "it/commands.rs"]
+mod commands;
 #[path = "it/containers.rs"]
 mod containers;
 #[path = "it/tls.rs"]

@@ -54,7 +54,7 @@ pub const DIAGNOSIS_TEXTS: &[&str] = &[
 ];
 
 const SILENT: &str =
-    "There is no answer from {}. If it is down, nobody can consume what it stores.";
+    "There is no response from {}. If it is down, its messages cannot be consumed.";
 const OFFLINE: &str = "No member is connected, so nobody consumes.";
 const DISABLED: &str = "Consuming is switched off for this group on {} (consumeEnable=false).";
 const DIFFERENT: &str = "Members subscribe differently to {}: {}. Brokers use only the latest subscription, so members lose messages. Use another group for each subscription.";

@@ -122,7 +122,7 @@ impl ReverseQueueCursor {
         queue: &MessageQueue,
         wanted: &SearchCriteria,
         batch: i64,
-    ) -> Result<Self, AdminError> {
+    ) -> Result<Self> {
         let (topic, id) = (&queue.topic, queue.queue_id);
         let first = admin.min_offset(address, topic, id).await?;
         let first = match wanted.from_ms {
@@ -148,7 +148,7 @@ impl ReverseQueueCursor {
     }
 
     /// Reads the messages before the ones that were read last.
-    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<(), AdminError> {
+    async fn fill(&mut self, admin: &AdminClient, batch: i64) -> Result<()> {
         while self.read.is_empty() && self.next > self.first {
             let begin = (self.next - batch).max(self.first);
             let mut at = begin;

@@ -260,9 +260,11 @@ impl BackupSource {
         if checks_objects {
             self.checked_ms = now_ms;
         }
+        let mut advance = to.track(new.iter().map(|range| range.end - range.start).sum());
         let parts = futures::stream::iter(new)
             .map(|range| upload(to, &log, size, range, next.time))
-            .buffered(CONCURRENT_TRANSFERS);
+            .buffered(CONCURRENT_TRANSFERS)
+            .map_ok(|part| part.inspect(|part| advance(part.object.length)));
         let Some(parts) = parts
             .try_collect::<Vec<Option<CommitLogPart>>>()
             .await?

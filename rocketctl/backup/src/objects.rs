@@ -30,6 +30,7 @@ pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
     directory: Path,
     url: String,
+    progress: fn(u64, u64),
 }
 
 impl BackupRepository {
@@ -69,6 +70,24 @@ impl BackupRepository {
             store,
             directory: Path::from(directory),
             url: url.to_owned(),
+            progress: |_, _| (),
+        }
+    }
+
+    /// Calls `progress` with the transferred and the total bytes of the CommitLog during a backup
+    /// or a restore.
+    #[must_use]
+    pub fn with_progress(self, progress: fn(u64, u64)) -> Self {
+        Self { progress, ..self }
+    }
+
+    /// Begins a transfer. The result must be called with the length of each finished part.
+    pub(crate) fn track(&self, total: u64) -> impl FnMut(u64) {
+        let mut done = 0;
+        (self.progress)(done, total);
+        move |bytes| {
+            done += bytes;
+            (self.progress)(done, total);
         }
     }
 
@@ -79,13 +98,13 @@ impl BackupRepository {
         let below = |directory: Path| {
             let name = directory.filename()?.to_owned();
             let url = format!("{}/{name}", self.url.trim_end_matches('/'));
-            let store = self.store.clone();
+
             Some((
                 name,
                 Self {
-                    store,
                     directory,
                     url,
+                    ..self.clone()
                 },
             ))
         };

@@ -274,8 +274,10 @@ pub async fn restore(
     let directory = unfinished.join(&log_directory);
     fs::create_dir_all(&directory).map_err(BackupError::io("create", &directory))?;
     let parts = futures::stream::iter(&log.log).map(|part| download(from, &directory, &log, part));
+    let mut advance = from.track(log.log.iter().map(|part| part.object.length).sum());
     bytes += parts
         .buffered(CONCURRENT_TRANSFERS)
+        .inspect_ok(|bytes| advance(*bytes))
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
         .await?;
     let mut end = log.end;

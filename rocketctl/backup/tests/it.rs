@@ -508,3 +508,23 @@ async fn a_running_process_uploads_missing_objects_again_within_an_hour() {
     rig.back_up(3_700_000).await;
     assert_eq!(rig.restore(None).await.unwrap(), (0, 25, 25));
 }
+
+#[tokio::test]
+async fn progress_goes_from_nothing_to_the_whole_log() {
+    static REPORTS: std::sync::Mutex<Vec<(u64, u64)>> = std::sync::Mutex::new(Vec::new());
+    let mut fixture = BackupFixture::new();
+    let report = |done, total| REPORTS.lock().unwrap().push((done, total));
+    fixture.objects = fixture.objects.clone().with_progress(report);
+    fixture.send(30);
+    let total = fixture.store.written();
+    let check = || {
+        let reports = std::mem::take(&mut *REPORTS.lock().unwrap());
+        assert!(reports.len() > 2 && reports.is_sorted(), "{reports:?}");
+        assert_eq!(reports.first(), Some(&(0, total)));
+        assert_eq!(reports.last(), Some(&(total, total)));
+    };
+    fixture.back_up(10).await;
+    check();
+    fixture.restore(None).await.unwrap();
+    check();
+}

@@ -213,7 +213,7 @@ impl<T> Cached<T> {
                 self.failure = None;
                 self.refused = false;
             }
-            // An old figure would look like a current one.
+            // An old value would look like a current one.
             Err(failure) => {
                 *self = Self {
                     failure: Some(failure.why),

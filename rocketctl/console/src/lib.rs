@@ -1,6 +1,6 @@
 //! The console: web pages that show a cluster and, if it is allowed, change it.
 //!
-//! `answers` asks name servers and brokers, and keeps the responses for all browsers together.
+//! `cache` asks name servers and brokers, and keeps the responses for all browsers together.
 //! `pages` makes the data of each page out of them, as plain functions. `web` serves this data as
 //! HTML or JSON.
 

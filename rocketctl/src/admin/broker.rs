@@ -22,6 +22,7 @@ pub(crate) enum BrokerCommand {
 pub(crate) struct BrokerStatusArgs {
     #[command(flatten)]
     which: BrokerSelector,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -36,6 +37,7 @@ pub(crate) struct BrokerConfigArgs {
     /// Show only keys that contain this text
     #[arg(short = 'k', long, value_name = "TEXT")]
     key: Option<String>,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }

@@ -16,6 +16,7 @@ pub(crate) enum ClusterCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct ClusterListArgs {
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }

@@ -1,37 +1,206 @@
-//! The command `consumer progress`.
+//! The commands `consumer list`, `describe`, `reset` and `progress`.
 
-use admin::{AdminClient, GroupSummary, consumer_lag};
-use anyhow::{Result, bail};
+use std::time::Duration;
+
+use admin::{AdminClient, GroupDescription, GroupSummary, OffsetResetTarget, consumer_lag};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use protocol::body::{ConsumeStats, MessageQueue};
+use protocol::body::MessageQueue;
 use serde_json::{Value, json};
 
 use crate::client::admin;
-use crate::output::{OutputFormat, TextTable, time};
+use crate::output::{OutputFormat, TextTable, format_duration, sanitize, time};
+use crate::time_args::{at, before, duration};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ConsumerCommand {
+    /// List consumer groups with their members and their lag
+    List {
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Show the members and queues of a group, and diagnose why it does not consume
+    Describe {
+        /// Consumer group
+        group: String,
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Reset the offsets of a group; without --execute only show what would change
+    Reset(ConsumerResetArgs),
     /// Show the offsets of a group for each queue; without --group the totals of all groups
     Progress(ConsumerProgressArgs),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ConsumerProgressArgs {
+    /// Consumer group
     #[arg(short = 'g', long)]
     group: Option<String>,
+    /// Topic name
     #[arg(short = 't', long, requires = "group")]
     topic: Option<String>,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
+#[derive(Args, Debug)]
+pub(crate) struct ConsumerResetArgs {
+    /// Consumer group
+    group: String,
+    /// Topic name
+    #[arg(short = 't', long)]
+    topic: String,
+    /// earliest, latest, a time such as 2026-01-31T12:00:00Z, or a time before now such as -2h
+    #[arg(long, value_name = "TARGET", value_parser = reset_target, allow_hyphen_values = true)]
+    to: OffsetResetTarget,
+    /// Change the offsets
+    #[arg(long)]
+    execute: bool,
+    /// Output format
+    #[arg(short = 'o', long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+/// Longer than the five seconds in which clients commit their offsets.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
+
+fn reset_target(text: &str) -> Result<OffsetResetTarget> {
+    let ms = match (text, text.strip_prefix('-')) {
+        ("earliest", _) => return Ok(OffsetResetTarget::Start),
+        ("latest", _) => return Ok(OffsetResetTarget::End),
+        (_, Some(ago)) => before(duration(ago)?),
+        _ => at(text)?.as_millisecond(),
+    };
+    Ok(OffsetResetTarget::Time(ms.max(0)))
+}
+
 pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<()> {
     let admin = admin(name_servers);
-    let ConsumerCommand::Progress(args) = command;
-    match &args.group {
-        Some(group) => show_group(&admin, group, &args).await,
-        None => show_all_groups(&admin, args.output).await,
+    match command {
+        ConsumerCommand::List { output } => {
+            let groups = admin.group_summaries().await?;
+            output.show(&groups, || {
+                print_groups(["GROUP", "MEMBERS", "TPS", "LAG"], &groups)
+            })
+        }
+        ConsumerCommand::Describe { group, output } => {
+            let mut found = admin.describe_group(&group, &[]).await?;
+            if let Some(first) = found.take_if(|first| first.has_failures) {
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+                found = admin.describe_group(&group, &first.queues).await?;
+            }
+            let found = found.with_context(|| format!("no broker knows the group {group}"))?;
+            output.show(&found, || print_description(&found))
+        }
+        ConsumerCommand::Reset(args) => reset(&admin, &args).await,
+        ConsumerCommand::Progress(args) => match &args.group {
+            Some(group) => show_group(&admin, group, &args).await,
+            None => show_all_groups(&admin, args.output).await,
+        },
     }
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| {
+        sanitize(&value.to_string()).into_owned()
+    })
+}
+
+fn print_description(group: &GroupDescription) {
+    let mut table = TextTable::new([
+        "TOPIC",
+        "BROKER",
+        "QUEUE",
+        "CONSUMER OFFSET",
+        "BROKER OFFSET",
+        "LAG",
+        "LAG TIME",
+        "MEMBER",
+    ]);
+    for row in &group.queues {
+        let age = row.lag_ms.filter(|_| row.lag > 0).map(i64::unsigned_abs);
+        table.row([
+            row.queue.topic.clone(),
+            row.queue.broker_name.clone(),
+            row.queue.queue_id.to_string(),
+            row.consumer_offset.to_string(),
+            row.broker_offset.to_string(),
+            row.lag.to_string(),
+            or_dash(age.map(Duration::from_millis).map(format_duration)),
+            or_dash(row.member.as_ref()),
+        ]);
+    }
+    say!("{}", table.text());
+    for member in group.members.iter().flatten() {
+        let (id, address) = (sanitize(&member.client_id), &member.address);
+        say!(
+            "Member: {id} at {address} ({} {})",
+            member.language,
+            member.version
+        );
+    }
+    for data in &group.subscriptions {
+        say!(
+            "Subscription: {} {}",
+            data.topic,
+            sanitize(&data.sub_string)
+        );
+    }
+    for finding in &group.findings {
+        say!("{:?}: {}", finding.level, sanitize(&finding.to_string()));
+    }
+    if !group.missing.refused.is_empty() {
+        say!("Note: Refused by {}.", group.missing.refused.join(", "));
+    } else if group.findings.is_empty() {
+        say!("No problem was found.");
+    }
+    if group.reports_missing {
+        say!("Note: Some members do not report their queues, so the diagnosis is incomplete.");
+    }
+}
+
+async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
+    let (group, topic) = (&args.group, &args.topic);
+    let route = admin.require_route(topic).await?;
+    let rows = admin.preview_reset(&route, group, topic, args.to).await?;
+    if args.execute {
+        let outcomes = admin
+            .reset_offsets(&route, group, topic, args.to, true)
+            .await;
+        let all = outcomes.len();
+        let errors: Vec<String> = outcomes
+            .into_iter()
+            .filter_map(|(broker, outcome)| Some(format!("{broker}: {}", outcome.err()?)))
+            .collect();
+        ensure!(
+            errors.is_empty(),
+            "the reset failed on {} of {all} brokers: {}",
+            errors.len(),
+            errors.join("; ")
+        );
+    }
+    args.output.show(&rows, || {
+        let mut table = TextTable::new(["BROKER", "QUEUE", "OLD", "NEW", "SKIPPED", "REDELIVERED"]);
+        for row in &rows {
+            table.row([
+                row.broker.clone(),
+                row.queue_id.to_string(),
+                or_dash(row.current),
+                row.new.to_string(),
+                row.skipped.to_string(),
+                row.repeated.to_string(),
+            ]);
+        }
+        table.print();
+    })?;
+    if !args.execute {
+        eprintln!("nothing was changed; add --execute to reset the offsets");
+    }
+    Ok(())
 }
 
 async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {

@@ -20,22 +20,28 @@ pub(crate) enum MessageCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct MessageViewArgs {
+    /// Message id
     id: String,
     /// The topic; needed for a unique id
     #[arg(short = 't', long)]
     topic: Option<String>,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct MessageQueryArgs {
+    /// Topic name
     #[arg(short = 't', long)]
     topic: String,
+    /// One of the keys of the messages
     #[arg(short = 'k', long)]
     key: String,
+    /// Show at most this many messages
     #[arg(long, default_value_t = 64)]
     max: i32,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }

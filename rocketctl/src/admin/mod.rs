@@ -3,6 +3,7 @@
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod consumer;
+pub(crate) mod dead_letter;
 pub(crate) mod message;
 pub(crate) mod topic;
 pub(crate) mod user;

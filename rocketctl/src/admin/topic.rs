@@ -23,6 +23,7 @@ pub(crate) enum TopicCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicCreateArgs {
+    /// Topic name
     topic: String,
     /// Number of queues on each broker
     #[arg(short = 'q', long, default_value_t = 8)]
@@ -36,6 +37,7 @@ pub(crate) struct TopicCreateArgs {
     /// Permission of clients: r, w or rw
     #[arg(short = 'p', long, default_value = "rw", value_parser = ["r", "w", "rw"])]
     perm: String,
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Only on the broker with this address, host:port
@@ -48,25 +50,31 @@ pub(crate) struct TopicCreateArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicListArgs {
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Also show topics that brokers create for themselves
     #[arg(short = 'a', long)]
     all: bool,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicRouteArgs {
+    /// Topic name
     topic: String,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicDeleteArgs {
+    /// Topic name
     topic: String,
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
 }

@@ -29,6 +29,7 @@ pub(crate) enum UserCommand {
 /// Which brokers get the change. Slaves copy it from their masters.
 #[derive(Args, Debug)]
 pub(crate) struct TargetBrokers {
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Only the broker with this address, host:port
@@ -38,6 +39,7 @@ pub(crate) struct TargetBrokers {
 
 #[derive(Args, Debug)]
 pub(crate) struct UserCreateArgs {
+    /// User name, which clients use as access key
     user: String,
     /// File with the password, without other lines
     #[arg(long, value_name = "FILE")]
@@ -60,12 +62,14 @@ pub(crate) struct UserCreateArgs {
 pub(crate) struct UserListArgs {
     #[command(flatten)]
     target: TargetBrokers,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct UserDeleteArgs {
+    /// User name, which clients use as access key
     user: String,
     #[command(flatten)]
     target: TargetBrokers,

@@ -3,6 +3,7 @@
 mod agent;
 mod pod;
 
+use std::io::{IsTerminal as _, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,13 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use backup::{BackupRepository, BackupSource, BackupSummary, NamedBackup, RestorePoint};
 use clap::{Args, Subcommand};
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::Timestamp;
 use operator_core::names;
 use serde::Serialize;
 
 use crate::output::{OutputFormat, time};
+use crate::time_args::{at, before, duration, now_ms};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BackupCommand {
@@ -68,6 +68,7 @@ pub(crate) struct BackupListArgs {
     /// s3://bucket/directory, or a directory
     #[arg(long, value_name = "URL")]
     from: String,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -115,33 +116,6 @@ pub(crate) struct BackupPruneArgs {
     name: Option<String>,
 }
 
-fn duration(text: &str) -> Result<Duration> {
-    let rule = || format!("`{text}` is no duration: expected for example 30s, 5m, 12h or 7d");
-    let span: Span = text.parse().with_context(rule)?;
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours());
-    let duration = Duration::try_from(duration.with_context(rule)?).with_context(rule)?;
-    if duration.is_zero() {
-        bail!(rule());
-    }
-    Ok(duration)
-}
-
-fn at(text: &str) -> Result<Timestamp> {
-    if let Ok(time) = text.parse() {
-        return Ok(time);
-    }
-    let rule = || {
-        format!(
-            "`{text}` is no time: expected 2026-01-31T12:00:00Z, or '2026-01-31 12:00:00' in local time"
-        )
-    };
-    let local: DateTime = text.parse().with_context(rule)?;
-    Ok(local
-        .to_zoned(TimeZone::system())
-        .with_context(rule)?
-        .timestamp())
-}
-
 /// The id becomes the name of a directory.
 fn member(text: &str) -> Result<String> {
     match names::member_ordinal(text) {
@@ -156,14 +130,6 @@ fn point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
         Some(name) => RestorePoint::Name(name.clone()),
         None => at.map(Timestamp::as_millisecond).into(),
     }
-}
-
-fn now_ms() -> i64 {
-    Timestamp::now().as_millisecond()
-}
-
-fn before(period: Duration) -> i64 {
-    now_ms().saturating_sub(i64::try_from(period.as_millis()).unwrap_or(i64::MAX))
 }
 
 /// What a sidecar for backups says on `/metrics`.
@@ -207,7 +173,7 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<()> {
             Ok(())
         }
         BackupCommand::Restore(args) => {
-            let from = BackupRepository::open(&args.from)?;
+            let from = BackupRepository::open(&args.from)?.with_progress(draw_progress);
             let point = point(args.at, args.name.as_ref());
             let member = args.member.as_deref();
             let restored = match backup::restore(&from, &args.to, point, member).await {
@@ -267,6 +233,7 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     {
         ensure_name_unused(name, &other, &args.to, now_ms())?;
     }
+    let to = to.with_progress(draw_progress);
     let mut source = BackupSource::new(args.store.clone(), args.commit_log.clone());
     let created = source.back_up(&to, now_ms()).await?;
     report(&created, true);
@@ -334,6 +301,26 @@ fn size(bytes: u64) -> String {
     }
 }
 
+/// Redraws the progress bar, if standard error is a terminal. The cursor stays below the bar, so
+/// that an error gets its own line.
+fn draw_progress(done: u64, total: u64) {
+    let mut stderr = std::io::stderr();
+    if total > 0 && stderr.is_terminal() {
+        let erase = if done == 0 { "" } else { "\x1b[A\x1b[2K" };
+        let _ = writeln!(stderr, "{erase}{}", progress_bar(done, total));
+    }
+}
+
+fn progress_bar(done: u64, total: u64) -> String {
+    let percent = done * 100 / total;
+    let bar = "=".repeat(percent as usize / 4);
+    format!(
+        "[{bar:<25}] {percent:>3}%  {} of {}",
+        size(done),
+        size(total)
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -353,6 +340,14 @@ mod tests {
         assert!(error.contains("prune --from /b --name a"), "{error}");
         assert!(ensure_name_unused("a", &named(Some(10)), "/b", 9).is_err());
         assert!(ensure_name_unused("a", &named(Some(9)), "/b", 9).is_ok());
+    }
+
+    #[test]
+    fn the_progress_bar_fills_up() {
+        assert_eq!(
+            progress_bar(2 << 20, 5 << 20),
+            "[==========               ]  40%  2.0 MiB of 5.0 MiB"
+        );
     }
 
     #[test]

@@ -35,8 +35,10 @@ pub(crate) struct RestorePodArgs {
     /// The new brokers are members of dledger groups
     #[arg(long)]
     dledger: bool,
+    /// Restore the state of this time
     #[arg(long, value_name = "TIME", value_parser = at)]
     at: Option<Timestamp>,
+    /// Restore the backup with this name
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
 }

@@ -37,6 +37,7 @@ pub(crate) struct PluginCli {
 }
 
 #[derive(Args, Debug, Clone)]
+#[command(next_help_heading = "Global options")]
 struct Kubectl {
     /// Namespace (default: that of the current context)
     #[arg(short = 'n', long, global = true)]
@@ -62,6 +63,7 @@ enum PluginCommand {
     Status {
         #[command(flatten)]
         target: TargetCluster,
+        /// Output format
         #[arg(short = 'o', long, value_enum, default_value_t)]
         output: OutputFormat,
     },

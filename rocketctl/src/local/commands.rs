@@ -79,6 +79,7 @@ pub(crate) struct DownArgs {
 pub(crate) struct StatusArgs {
     /// Cluster, as NAME or NAMESPACE/NAME (default: all)
     pub(crate) cluster: Option<String>,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     pub(crate) output: OutputFormat,
 }

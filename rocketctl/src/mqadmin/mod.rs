@@ -265,7 +265,7 @@ async fn repeat(seconds: Option<u64>, mut once: impl AsyncFnMut() -> Result<()>)
     }
 }
 
-fn parser() -> clap::Command {
+pub(crate) fn parser() -> clap::Command {
     let mut parser = GlobalArgs::augment_args(clap::Command::new("mqadmin"))
         .mut_arg("namesrv", |arg| arg.visible_alias("namesrvAddr"))
         .version(env!("CARGO_PKG_VERSION"))

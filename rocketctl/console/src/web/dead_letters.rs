@@ -147,12 +147,7 @@ pub(super) async fn resend(Path(group): Path<String>, change: MutationRequest) -
         results.push(MutationOutcome::new(place, sent));
     }
     let back = format!("/letters/{}", encoded(&group));
-    change.results(&MutationResultsPage::new(
-        "Send again",
-        &group,
-        back,
-        results,
-    ))
+    change.results(&MutationResultsPage::new("Resend", &group, back, results))
 }
 
 /// `place`: topic, broker, queue and offset, separated by slashes.

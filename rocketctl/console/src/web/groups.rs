@@ -68,7 +68,7 @@ pub(super) async fn list(visit: RequestContext) -> Response {
 
 async fn page(cache: &CacheReader, name: &str) -> Result<groups::GroupDetailPage, PageError> {
     check_name(name)?;
-    let masters = look
+    let masters = cache
         .masters()
         .await
         .map_err(|why| PageError::offline(&why))?;

@@ -399,7 +399,7 @@ mod tests {
         let page = visit
             .render("waiting.html", &pending::page(&brokers))
             .unwrap();
-        assert!(page.contains("No answer from b-0."), "{page}");
+        assert!(page.contains("No response from b-0."), "{page}");
         assert!(page.contains("Refused by b-1."), "{page}");
         assert!(
             !page.contains("None.") && !page.contains("no timers"),
@@ -425,6 +425,7 @@ mod tests {
         let page = String::from_utf8(page.to_vec()).unwrap();
         let parts = [
             "<!doctype html>",
+            concat!("RocketCluster <small>", env!("CARGO_PKG_VERSION")),
             "<tbody>",
             "0 messages were read so far.",
             r#"<tr class="sofar"></tr>"#,

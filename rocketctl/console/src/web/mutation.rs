@@ -30,7 +30,7 @@ impl FromRequest<Arc<AppState>> for MutationRequest {
         } else {
             Err(PageError::new(
                 StatusCode::FORBIDDEN,
-                "This console only shows. Start it with --allow-changes to change something.",
+                "This console is read-only. Start it with --allow-changes to allow changes.",
             ))
         };
         match form {

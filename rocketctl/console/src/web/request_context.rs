@@ -387,6 +387,7 @@ impl Templates {
                 String::from_utf8_lossy(&bytes).into_owned()
             }))
         });
+        templates.add_global("version", env!("CARGO_PKG_VERSION"));
         templates.set_auto_reload(cfg!(debug_assertions));
         Self(templates)
     }

@@ -263,7 +263,7 @@ pub(super) async fn create(change: MutationRequest) -> Response {
         Err(why) => return PageError::offline(&why).show(&change.visit),
     };
     // Creating a topic again would change its settings unasked.
-    if look
+    if cache
         .topics()
         .await
         .value

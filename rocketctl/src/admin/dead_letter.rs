@@ -1,0 +1,162 @@
+//! The commands `dead-letter list` and `dead-letter resend`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use admin::{AdminClient, MessageExt, MessageSearch, SearchCriteria, SearchLimits};
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, Subcommand};
+use protocol::body::{MessageQueue, TopicRouteData};
+use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
+use protocol::message::property;
+use serde::Serialize;
+
+use crate::client::admin;
+use crate::message::shown_body;
+use crate::output::{OutputFormat, TextTable, sanitize, time};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum DeadLetterCommand {
+    /// List the dead letters of a group, the newest first
+    List {
+        /// Consumer group
+        group: String,
+        /// Show at most this many messages
+        #[arg(long, default_value_t = 50)]
+        max: usize,
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Send copies of dead letters to their group; the dead letters stay until they expire
+    Resend(ResendArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ResendArgs {
+    /// Consumer group
+    group: String,
+    /// Message ids, as in `dead-letter list`
+    #[arg(value_name = "ID", required_unless_present = "all")]
+    ids: Vec<String>,
+    /// Resend all dead letters of the group
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+    /// Send them to their original topic, where every group gets them again
+    #[arg(long)]
+    to_topic: bool,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetterRow {
+    id: String,
+    #[serde(flatten)]
+    queue: MessageQueue,
+    queue_offset: i64,
+    store_timestamp: i64,
+    original_topic: Option<String>,
+    reconsume_times: i32,
+    preview: String,
+}
+
+fn row(broker: &str, message: &MessageExt) -> DeadLetterRow {
+    DeadLetterRow {
+        id: message.unique_id().to_owned(),
+        queue: MessageQueue::new(&message.topic, broker, message.queue_id),
+        queue_offset: message.queue_offset,
+        store_timestamp: message.store_timestamp,
+        original_topic: message.properties.get(property::RETRY_TOPIC).cloned(),
+        reconsume_times: message.reconsume_times,
+        preview: shown_body(message, 60),
+    }
+}
+
+/// The route of a group's dead-letter topic, and its newest messages.
+async fn newest(
+    admin: &AdminClient,
+    group: &str,
+    max: usize,
+) -> Result<(TopicRouteData, Vec<DeadLetterRow>)> {
+    let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+    // The first dead letter creates the topic.
+    let route = admin.topic_route(&topic).await?.unwrap_or_default();
+    let all = SearchCriteria {
+        to_ms: i64::MAX,
+        ..SearchCriteria::default()
+    };
+    let limits = SearchLimits {
+        found: max,
+        read: usize::MAX,
+        time: Duration::MAX,
+    };
+    let search = MessageSearch::begin(admin, &route, &topic, all, limits, row).await;
+    let found = search.finish(admin).await;
+    let missing = found.missing.silent.join(", ");
+    ensure!(missing.is_empty(), "cannot read {topic} on {missing}");
+    if found.next.is_some() {
+        eprintln!("there are more than {max} dead letters; see --max");
+    }
+    Ok((route, found.messages))
+}
+
+pub(crate) async fn run(name_servers: &str, command: DeadLetterCommand) -> Result<()> {
+    let admin = admin(name_servers);
+    match command {
+        DeadLetterCommand::Resend(args) => resend(&admin, &args).await,
+        DeadLetterCommand::List { group, max, output } => {
+            let (_, rows) = newest(&admin, &group, max).await?;
+            output.show(&rows, || {
+                let mut table = TextTable::new(["ID", "STORED", "TOPIC", "ATTEMPTS", "BODY"]);
+                for row in &rows {
+                    let cells = [
+                        row.id.as_str(),
+                        &time(row.store_timestamp),
+                        row.original_topic.as_deref().unwrap_or("-"),
+                        &row.reconsume_times.to_string(),
+                        &row.preview,
+                    ];
+                    table.row(cells.map(|cell| sanitize(cell).into_owned()));
+                }
+                table.print();
+            })
+        }
+    }
+}
+
+async fn resend(admin: &AdminClient, args: &ResendArgs) -> Result<()> {
+    let group = args.group.as_str();
+    let (route, mut rows) = newest(admin, group, usize::MAX).await?;
+    // A message that was resent and has failed again is there twice.
+    let mut ids = BTreeSet::new();
+    rows.retain(|row| (args.all || args.ids.contains(&row.id)) && ids.insert(row.id.clone()));
+    for id in &args.ids {
+        ensure!(ids.contains(id), "{group} has no dead letter {id}");
+    }
+    let mut failed = 0;
+    for row in rows.iter().rev() {
+        let sent = async {
+            let message = admin
+                .message_at(&route, &row.queue, row.queue_offset)
+                .await?
+                .context("it has expired")?;
+            let only_group = (!args.to_topic).then_some(group);
+            anyhow::Ok(
+                admin
+                    .resend("rocketctl_producer", &message, only_group)
+                    .await?,
+            )
+        };
+        let id = sanitize(&row.id);
+        match sent.await {
+            Ok((queue, sent)) => tell!("{}  {id}  {}", sent.status, queue.topic),
+            Err(error) => {
+                failed += 1;
+                eprintln!("{id}: {error:#}");
+            }
+        }
+    }
+    ensure!(failed == 0, "{failed} of {} were not resent", rows.len());
+    tell!("resent {} dead letters of {group}", rows.len());
+    Ok(())
+}

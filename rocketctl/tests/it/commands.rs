@@ -1,0 +1,158 @@
+//! Commands for topics, messages, consumer groups and dead letters, against two masters.
+
+use std::collections::BTreeSet;
+
+use harness::eventually_blocking;
+use serde_json::{Value, json};
+
+use super::{LocalClusterFixture, text};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+struct TwoMasters(LocalClusterFixture);
+
+impl TwoMasters {
+    fn start() -> Self {
+        let fixture = LocalClusterFixture::new();
+        let file = fixture.file("{mode: multi-master, nameServer: {replicas: 1}}");
+        fixture.up(&file, &[]);
+        let cluster = Self(fixture);
+        cluster.create_topic("orders");
+        cluster
+    }
+
+    fn ok(&self, line: &str) -> String {
+        self.0.ok(&words(line))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.ok(&format!("{line} -o json"))).unwrap()
+    }
+
+    fn create_topic(&self, topic: &str) {
+        self.ok(&format!("topic create {topic} -q 2"));
+        eventually_blocking("the route of both brokers", || {
+            let route = text(&self.0.run(&["topic", "route", topic]).stdout);
+            route.lines().count() == 3
+        });
+    }
+}
+
+fn sum(rows: &Value, field: &str) -> i64 {
+    rows.as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row[field].as_i64().unwrap())
+        .sum()
+}
+
+#[test]
+fn an_ordered_topic_gets_its_order_conf() {
+    let c = TwoMasters::start();
+    let brokers = c.json("cluster list");
+    let field = |index: usize, name| brokers[index][name].as_str().unwrap();
+    let expect = |first, second| {
+        let (a, b) = (field(0, "brokerName"), field(1, "brokerName"));
+        let found = c.ok("mqadmin updateOrderConf -t fifo -m get");
+        assert!(
+            found.contains(&format!("[{a}:{first};{b}:{second}]")),
+            "{found}"
+        );
+    };
+    c.ok("topic create fifo --order -q 3");
+    expect(3, 3);
+    c.ok(&format!(
+        "topic create fifo --order -q 5 -b {}",
+        field(1, "address")
+    ));
+    expect(3, 5);
+    c.0.fails(1, &words("mqadmin updateOrderConf -t orders -m get"));
+}
+
+#[test]
+fn messages_are_delayed_or_kept_in_one_queue() {
+    let c = TwoMasters::start();
+    assert!(
+        c.0.fails(2, &words("send -t orders -m x --delay 90"))
+            .contains("90s")
+    );
+    c.ok("send -t orders -m late --delay 2h");
+    c.ok("send -t orders -m level --delay 1");
+    c.ok("send -t orders -m timer --delay 1s");
+    eventually_blocking("only the short delays", || {
+        c.0.bodies("orders") == ["level", "timer"]
+    });
+
+    let queues: BTreeSet<String> = (0..8)
+        .map(|_| c.json("send -t orders -m x --message-group order-17"))
+        .map(|sent| format!("{} {}", sent["brokerName"], sent["queueId"]))
+        .collect();
+    assert_eq!(queues.len(), 1, "{queues:?}");
+    let stored = c.ok("consume -t orders --from-first -o json");
+    assert_eq!(stored.matches(r#""__SHARDINGKEY":"order-17""#).count(), 8);
+}
+
+#[test]
+fn a_group_is_listed_diagnosed_and_reset() {
+    let c = TwoMasters::start();
+    c.ok("send -t orders -m x -c 10");
+    c.ok("consume -t orders -g billing --from-first");
+    let lag = || sum(&c.json("consumer list"), "lag");
+    // Without resets on the server, the client commits the offsets of an offline group.
+    for on_server in [false, true] {
+        c.ok(&format!(
+            "broker config useServerSideResetOffset={on_server}"
+        ));
+        let preview = c.json("consumer reset billing -t orders --to earliest");
+        assert_eq!((sum(&preview, "repeated"), lag()), (10, 0));
+        c.ok("consumer reset billing -t orders --to -1h --execute");
+        assert_eq!(
+            sum(&c.json("consumer describe billing")["queues"], "lag"),
+            10
+        );
+        assert_eq!(lag(), 10);
+        let done = c.json("consumer reset billing -t orders --to latest --execute");
+        assert_eq!((sum(&done, "skipped"), lag()), (10, 0));
+    }
+    let shown = c.ok("consumer describe billing");
+    assert!(shown.contains("Problem: No member is connected"), "{shown}");
+    c.0.fails(1, &words("consumer describe nobody"));
+    c.0.fails(
+        1,
+        &words("consumer reset nobody -t orders --to latest --execute"),
+    );
+}
+
+#[test]
+fn dead_letters_are_listed_and_resent() {
+    let c = TwoMasters::start();
+    assert_eq!(c.json("dead-letter list billing"), json!([]));
+    c.create_topic("%DLQ%billing");
+    c.create_topic("%RETRY%billing");
+    c.ok("consume -t orders -g billing --from-first");
+    let first = c.json("send -t %DLQ%billing -m first -p RETRY_TOPIC=orders");
+    c.ok("send -t %DLQ%billing -m second -p RETRY_TOPIC=orders");
+    eventually_blocking("both, the newest first", || {
+        c.json("dead-letter list billing")[1]["id"] == first["msgId"]
+    });
+    let id = first["msgId"].as_str().unwrap();
+    c.0.fails(
+        1,
+        &words(&format!("dead-letter resend billing {id} unknown")),
+    );
+    c.ok(&format!("dead-letter resend billing {id}"));
+    c.ok("dead-letter resend billing --all --to-topic");
+    eventually_blocking("the copies", || {
+        c.0.bodies("%RETRY%billing") == ["first"] && c.0.bodies("orders") == ["first", "second"]
+    });
+}
+
+#[test]
+fn completion_knows_commands_and_options() {
+    for shell in ["bash", "zsh", "fish"] {
+        let script = LocalClusterFixture::new().ok(&["completion", shell]);
+        assert!(script.contains("dead-letter") && script.contains("message-group"));
+    }
+}
