@@ -62,7 +62,7 @@ pub(super) fn text(context: &AdminContext) -> String {
     let (buckets, sum) = broker.node.metrics.put_latency.buckets();
     page.histogram(
         "rocketmq_broker_put_latency_seconds",
-        "time from reading a send to its answer",
+        "time from reading a send to its response",
         buckets,
         sum,
     );
