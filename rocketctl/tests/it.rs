@@ -2,6 +2,8 @@
 //! therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "it/commands.rs"]
+mod commands;
 #[path = "it/containers.rs"]
 mod containers;
 #[path = "it/tls.rs"]
@@ -11,12 +13,10 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
+use harness::{TIMEOUT, eventually_blocking};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
@@ -170,13 +170,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what} did not happen");
-    }
-}
-
 fn pid(value: &Value) -> Pid {
     Pid::from_raw(i32::try_from(value["pid"].as_i64().unwrap()).unwrap()).unwrap()
 }
@@ -238,7 +231,7 @@ fn a_cluster_lives_through_crashes_changes_and_restarts() {
     // A pod that crashes is restarted with all its data.
     let before = f.pod("demo-broker-0-0");
     kill_process(pid(&before), Signal::KILL).unwrap();
-    wait_until("the restart", || {
+    eventually_blocking("the restart", || {
         let pod = f.pod("demo-broker-0-0");
         pod["restarts"] == 1 && pod["phase"] == "Ready"
     });
@@ -319,7 +312,7 @@ fn a_group_is_closed_before_it_goes_and_opened_again(f: &LocalClusterFixture) {
     let fewer = f.file("{mode: multi-master, nameServer: {replicas: 2}, broker: {groups: 2}}");
     let file = fewer.to_str().unwrap();
     f.fails(1, &["up", "-f", file, "--timeout", "0"]);
-    wait_until("the group to be closed", || {
+    eventually_blocking("the group to be closed", || {
         f.ok(&["status"]).contains("broker-2 takes no new messages") && permission() == "4"
     });
     assert!(f.ok(&["topic", "route", "only-there"]).contains("broker-0"));
@@ -339,7 +332,7 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
         f.up(&f.file(&spec), &[]);
     };
     let gets_sends = |broker: &str| {
-        wait_until("a send to the new broker", || {
+        eventually_blocking("a send to the new broker", || {
             f.ok(&["send", "-t", "orders", "-m", "x", "-c", "60"])
                 .contains(broker)
         });
@@ -637,7 +630,7 @@ fn pods_die_with_their_supervisor_and_come_back_with_the_next() {
             .unwrap();
     let pods: Vec<Pid> = f.pods().iter().map(pid).collect();
     kill_process(supervisor, Signal::KILL).unwrap();
-    wait_until("the end of the pods", || {
+    eventually_blocking("the end of the pods", || {
         pods.iter().all(|p| test_kill_process(*p).is_err())
     });
     assert!(f.ok(&["status"]).contains("demo: stopped"));
@@ -663,7 +656,7 @@ fn one_loopback_address_is_enough() {
 
 /// The master's address and the lag of each slave, when the slaves have all messages.
 fn slaves_caught_up(f: &LocalClusterFixture) {
-    wait_until("the slaves to have everything", || {
+    eventually_blocking("the slaves to have everything", || {
         let pods = f.pods();
         let mut slaves = pods.iter().filter(|p| p["role"] == "slave").peekable();
         slaves.peek().is_some() && slaves.all(|p| p["lagBytes"] == 0)
@@ -758,7 +751,7 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     assert_eq!(followers().count(), 2);
     let term = f.pod(&first)["term"].as_i64().unwrap();
     assert!(f.ok(&["status"]).contains(&format!("leader (term {term})")));
-    wait_until("the followers to have everything", || {
+    eventually_blocking("the followers to have everything", || {
         followers().count() == 2 && followers().all(|p| p["lagBytes"] == 0)
     });
     f.ok(&["send", "-t", "orders", "-m", "x", "-c", "20", "-q"]);
@@ -776,19 +769,19 @@ fn an_elected_group_rolls_its_leader_last_and_outlives_it() {
     // The leader is killed. Another member with all messages is elected, before or after the killed
     // one is back.
     let mut led = None;
-    wait_until("a leader", || {
+    eventually_blocking("a leader", || {
         led = leader(&f);
         led.is_some()
     });
     let led = led.unwrap();
     kill_process(pid(&f.pod(&led)), Signal::KILL).unwrap();
-    wait_until("the death to be seen", || f.pod(&led)["restarts"] == 1);
-    wait_until("a send to be taken", || {
+    eventually_blocking("the death to be seen", || f.pod(&led)["restarts"] == 1);
+    eventually_blocking("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    wait_until("every member", || {
+    eventually_blocking("every member", || {
         f.pods().iter().all(|p| p["phase"] == "Ready") && leader(&f).is_some()
     });
     assert!(f.bodies("orders").len() >= 21);
@@ -825,12 +818,12 @@ fn an_elected_group_grows_and_shrinks_by_an_edit_of_its_file() {
         let pid = i32::try_from(pid.as_i64().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     }
-    wait_until("a send to be taken", || {
+    eventually_blocking("a send to be taken", || {
         f.run(&["send", "-t", "orders", "-m", "x", "-q"])
             .status
             .success()
     });
-    wait_until("all to be back", || {
+    eventually_blocking("all to be back", || {
         f.pods().iter().all(|p| p["phase"] == "Ready")
     });
     assert!(f.bodies("orders").len() >= 21);

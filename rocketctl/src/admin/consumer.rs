@@ -1,72 +1,210 @@
-//! The command `consumer progress`.
+//! The commands `consumer list`, `describe`, `reset` and `progress`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use admin::{AdminClient, AdminError, consumer_lag, is_system_group};
-use anyhow::{Result, bail};
+use admin::{AdminClient, GroupDescription, GroupSummary, OffsetResetTarget, consumer_lag};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use protocol::body::{ConsumeStats, MessageQueue};
-use protocol::response_code;
+use protocol::body::MessageQueue;
 use serde_json::{Value, json};
 
 use crate::client::admin;
-use crate::output::{OutputFormat, TextTable, time};
+use crate::output::{OutputFormat, TextTable, format_duration, sanitize, time};
+use crate::time_args::{at, before, duration};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ConsumerCommand {
+    /// List consumer groups with their members and their lag
+    List {
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Show the members and queues of a group, and diagnose why it does not consume
+    Describe {
+        /// Consumer group
+        group: String,
+        /// Output format
+        #[arg(short = 'o', long, value_enum, default_value_t)]
+        output: OutputFormat,
+    },
+    /// Reset the offsets of a group; without --execute only show what would change
+    Reset(ConsumerResetArgs),
     /// Show the offsets of a group for each queue; without --group the totals of all groups
     Progress(ConsumerProgressArgs),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ConsumerProgressArgs {
+    /// Consumer group
     #[arg(short = 'g', long)]
     group: Option<String>,
+    /// Topic name
     #[arg(short = 't', long, requires = "group")]
     topic: Option<String>,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
+#[derive(Args, Debug)]
+pub(crate) struct ConsumerResetArgs {
+    /// Consumer group
+    group: String,
+    /// Topic name
+    #[arg(short = 't', long)]
+    topic: String,
+    /// earliest, latest, a time such as 2026-01-31T12:00:00Z, or a time before now such as -2h
+    #[arg(long, value_name = "TARGET", value_parser = reset_target, allow_hyphen_values = true)]
+    to: OffsetResetTarget,
+    /// Change the offsets
+    #[arg(long)]
+    execute: bool,
+    /// Output format
+    #[arg(short = 'o', long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+/// Longer than the five seconds in which clients commit their offsets.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
+
+fn reset_target(text: &str) -> Result<OffsetResetTarget> {
+    let ms = match (text, text.strip_prefix('-')) {
+        ("earliest", _) => return Ok(OffsetResetTarget::Start),
+        ("latest", _) => return Ok(OffsetResetTarget::End),
+        (_, Some(ago)) => before(duration(ago)?),
+        _ => at(text)?.as_millisecond(),
+    };
+    Ok(OffsetResetTarget::Time(ms.max(0)))
+}
+
 pub(crate) async fn run(name_servers: &str, command: ConsumerCommand) -> Result<()> {
     let admin = admin(name_servers);
-    let ConsumerCommand::Progress(args) = command;
-    match &args.group {
-        Some(group) => show_group(&admin, group, &args).await,
-        None => show_all_groups(&admin, args.output).await,
+    match command {
+        ConsumerCommand::List { output } => {
+            let groups = admin.group_summaries().await?;
+            output.show(&groups, || {
+                print_groups(["GROUP", "MEMBERS", "TPS", "LAG"], &groups)
+            })
+        }
+        ConsumerCommand::Describe { group, output } => {
+            let mut found = admin.describe_group(&group, &[]).await?;
+            if let Some(first) = found.take_if(|first| first.has_failures) {
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+                found = admin.describe_group(&group, &first.queues).await?;
+            }
+            let found = found.with_context(|| format!("no broker knows the group {group}"))?;
+            output.show(&found, || print_description(&found))
+        }
+        ConsumerCommand::Reset(args) => reset(&admin, &args).await,
+        ConsumerCommand::Progress(args) => match &args.group {
+            Some(group) => show_group(&admin, group, &args).await,
+            None => show_all_groups(&admin, args.output).await,
+        },
     }
 }
 
-/// The statistics of a group from all brokers; `None` if no broker knows the group.
-pub(crate) async fn stats(
-    admin: &AdminClient,
-    group: &str,
-    topic: Option<&str>,
-) -> Result<Option<ConsumeStats>> {
-    let mut sum: Option<ConsumeStats> = None;
-    for address in admin.masters(None).await?.values() {
-        match admin.consume_stats(address, group, topic).await {
-            Ok(stats) => {
-                let sum = sum.get_or_insert_with(ConsumeStats::default);
-                sum.consume_tps += stats.consume_tps;
-                sum.offset_table.extend(stats.offset_table);
-            }
-            // This broker does not know the group.
-            Err(AdminError::Refused {
-                code:
-                    response_code::CONSUMER_NOT_ONLINE
-                    | response_code::SUBSCRIPTION_GROUP_NOT_EXIST
-                    | response_code::TOPIC_NOT_EXIST,
-                ..
-            }) => {}
-            Err(e) => return Err(e.into()),
-        }
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| {
+        sanitize(&value.to_string()).into_owned()
+    })
+}
+
+fn print_description(group: &GroupDescription) {
+    let mut table = TextTable::new([
+        "TOPIC",
+        "BROKER",
+        "QUEUE",
+        "CONSUMER OFFSET",
+        "BROKER OFFSET",
+        "LAG",
+        "LAG TIME",
+        "MEMBER",
+    ]);
+    for row in &group.queues {
+        let age = row.lag_ms.filter(|_| row.lag > 0).map(i64::unsigned_abs);
+        table.row([
+            row.queue.topic.clone(),
+            row.queue.broker_name.clone(),
+            row.queue.queue_id.to_string(),
+            row.consumer_offset.to_string(),
+            row.broker_offset.to_string(),
+            row.lag.to_string(),
+            or_dash(age.map(Duration::from_millis).map(format_duration)),
+            or_dash(row.member.as_ref()),
+        ]);
     }
-    Ok(sum)
+    say!("{}", table.text());
+    for member in group.members.iter().flatten() {
+        let (id, address) = (sanitize(&member.client_id), &member.address);
+        say!(
+            "Member: {id} at {address} ({} {})",
+            member.language,
+            member.version
+        );
+    }
+    for data in &group.subscriptions {
+        say!(
+            "Subscription: {} {}",
+            data.topic,
+            sanitize(&data.sub_string)
+        );
+    }
+    for finding in &group.findings {
+        say!("{:?}: {}", finding.level, sanitize(&finding.to_string()));
+    }
+    if !group.missing.refused.is_empty() {
+        say!("Note: Refused by {}.", group.missing.refused.join(", "));
+    } else if group.findings.is_empty() {
+        say!("No problem was found.");
+    }
+    if group.reports_missing {
+        say!("Note: Some members do not report their queues, so the diagnosis is incomplete.");
+    }
+}
+
+async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
+    let (group, topic) = (&args.group, &args.topic);
+    let route = admin.require_route(topic).await?;
+    let rows = admin.preview_reset(&route, group, topic, args.to).await?;
+    if args.execute {
+        let outcomes = admin
+            .reset_offsets(&route, group, topic, args.to, true)
+            .await;
+        let all = outcomes.len();
+        let errors: Vec<String> = outcomes
+            .into_iter()
+            .filter_map(|(broker, outcome)| Some(format!("{broker}: {}", outcome.err()?)))
+            .collect();
+        ensure!(
+            errors.is_empty(),
+            "the reset failed on {} of {all} brokers: {}",
+            errors.len(),
+            errors.join("; ")
+        );
+    }
+    args.output.show(&rows, || {
+        let mut table = TextTable::new(["BROKER", "QUEUE", "OLD", "NEW", "SKIPPED", "REDELIVERED"]);
+        for row in &rows {
+            table.row([
+                row.broker.clone(),
+                row.queue_id.to_string(),
+                or_dash(row.current),
+                row.new.to_string(),
+                row.skipped.to_string(),
+                row.repeated.to_string(),
+            ]);
+        }
+        table.print();
+    })?;
+    if !args.execute {
+        eprintln!("nothing was changed; add --execute to reset the offsets");
+    }
+    Ok(())
 }
 
 async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArgs) -> Result<()> {
-    let Some(stats) = stats(admin, group, args.topic.as_deref()).await? else {
+    let Some(stats) = admin.group_stats(group, args.topic.as_deref()).await? else {
         bail!("no broker knows the group {group}")
     };
     let rows: Vec<(&MessageQueue, Value)> = stats
@@ -113,43 +251,30 @@ async fn show_group(admin: &AdminClient, group: &str, args: &ConsumerProgressArg
 }
 
 async fn show_all_groups(admin: &AdminClient, output: OutputFormat) -> Result<()> {
-    let masters = admin.masters(None).await?;
-    let mut groups = BTreeSet::new();
-    for address in masters.values() {
-        groups.extend(
-            admin
-                .subscription_groups(address)
-                .await?
-                .subscription_group_table
-                .into_keys(),
-        );
-    }
-    groups.retain(|group| !is_system_group(group));
-    let mut found: BTreeMap<String, (usize, f64, i64)> = BTreeMap::new();
-    for group in groups {
-        let mut members = BTreeSet::new();
-        for address in masters.values() {
-            if let Some(connection) = admin.consumer_connection(address, &group).await? {
-                members.extend(connection.connection_set.into_iter().map(|c| c.client_id));
-            }
-        }
-        let stats = stats(admin, &group, None).await?.unwrap_or_default();
-        found.insert(
-            group,
-            (members.len(), stats.consume_tps, consumer_lag(&stats)),
-        );
-    }
-    let json: Vec<Value> = found.iter().map(|(g, (count, tps, diff))| json!({"group": g, "count": count, "consumeTps": tps, "diffTotal": diff})).collect();
+    let groups = admin.group_summaries().await?;
+    let json: Vec<Value> = groups
+        .iter()
+        .map(|g| {
+            json!({
+                "group": g.group, "count": g.members, "consumeTps": g.consume_tps,
+                "diffTotal": g.lag,
+            })
+        })
+        .collect();
     output.show(&json, || {
-        let mut table = TextTable::new(["#Group", "#Count", "#TPS", "#Diff Total"]);
-        for (group, (count, tps, diff)) in &found {
-            let count = if *count == 0 {
-                "OFFLINE".to_owned()
-            } else {
-                count.to_string()
-            };
-            table.row([group.clone(), count, format!("{tps:.2}"), diff.to_string()]);
-        }
-        table.print();
+        print_groups(["#Group", "#Count", "#TPS", "#Diff Total"], &groups)
     })
+}
+
+fn print_groups(header: [&str; 4], groups: &[GroupSummary]) {
+    let mut table = TextTable::new(header);
+    for row in groups {
+        let members = match row.members {
+            0 => "OFFLINE".to_owned(),
+            count => count.to_string(),
+        };
+        let tps = format!("{:.2}", row.consume_tps);
+        table.row([row.group.clone(), members, tps, row.lag.to_string()]);
+    }
+    table.print();
 }

@@ -1,7 +1,7 @@
 //! The commands `topic create`, `list`, `route` and `delete`.
 
-use admin::{MAX_NAME_LENGTH, is_system_topic, is_valid_name, perm_text};
-use anyhow::{Context as _, Result, bail, ensure};
+use admin::{MAX_NAME_LENGTH, OrderConfUpdate, is_system_topic, is_valid_name, perm_text};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use protocol::body::{PERM_READ, PERM_WRITE, TopicConfig};
 use protocol::constants::MASTER_ID;
@@ -23,6 +23,7 @@ pub(crate) enum TopicCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicCreateArgs {
+    /// Topic name
     topic: String,
     /// Number of queues on each broker
     #[arg(short = 'q', long, default_value_t = 8)]
@@ -36,6 +37,7 @@ pub(crate) struct TopicCreateArgs {
     /// Permission of clients: r, w or rw
     #[arg(short = 'p', long, default_value = "rw", value_parser = ["r", "w", "rw"])]
     perm: String,
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Only on the broker with this address, host:port
@@ -48,25 +50,31 @@ pub(crate) struct TopicCreateArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicListArgs {
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
     /// Also show topics that brokers create for themselves
     #[arg(short = 'a', long)]
     all: bool,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicRouteArgs {
+    /// Topic name
     topic: String,
+    /// Output format
     #[arg(short = 'o', long, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct TopicDeleteArgs {
+    /// Topic name
     topic: String,
+    /// Only the brokers of this cluster (default: all clusters)
     #[arg(short = 'c', long)]
     cluster: Option<String>,
 }
@@ -98,8 +106,15 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
                 write_queue_nums: args.write_queues.unwrap_or(args.queues).into(),
                 ..TopicConfig::new(&args.topic, i32::from(args.queues), perm)
             };
+            let update = match args.broker {
+                Some(_) => OrderConfUpdate::Merge,
+                None => OrderConfUpdate::Replace,
+            };
+            admin
+                .apply_topic(&masters, &config, None, update)
+                .await
+                .into_result()?;
             for address in &masters {
-                admin.create_topic(address, &config).await?;
                 say!("create topic to {address} success.");
             }
             Ok(())
@@ -164,17 +179,10 @@ pub(crate) async fn run(name_servers: &str, command: TopicCommand) -> Result<()>
         }
         TopicCommand::Delete(args) => {
             let masters = admin.masters(args.cluster.as_deref()).await?;
-            // The brokers come first, because a broker that still has the topic would register it
-            // again.
-            for address in masters.values() {
-                admin.delete_topic_in_broker(address, &args.topic).await?;
-            }
             admin
-                .delete_topic_in_name_servers(&args.topic, args.cluster.as_deref())
+                .delete_topic(masters.values(), &args.topic, args.cluster.as_deref())
                 .await
-                .context(
-                    "the topic is deleted on the brokers, but name servers may still list it",
-                )?;
+                .into_result()?;
             say!("delete topic [{}] success.", args.topic);
             Ok(())
         }
